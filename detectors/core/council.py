@@ -369,17 +369,16 @@ class Council:
                 return self._job(signal, payload, now)
             case PhasePayload():
                 known = self.cluster.jobs.get(signal.job or "")
-                before = None if known is None else (known.launch, known.attempt)
+                before = ("", 0) if known is None else (known.launch, known.attempt)
                 state = self.cluster.phase(signal, payload, now)
                 if state is not None and state.follows_a_run:
                     # The snapshots of the next run have lower steps, and are progress all the same.
                     state.follows_a_run = False
                     self.store.unsaved |= self.recovery.failures.pop(state.name, None) is not None
-                if before is not None and self.cluster.restarted:
+                if known is not None and before != (known.launch, known.attempt):
                     # A rank of a new start was heard before the job's description, which must
                     # still end what is open about the start before.
                     self._stored_starts.setdefault(str(signal.job), before)
-                self.cluster.restarted.clear()  # only an engine reads them
             case SnapshotPayload():
                 if (
                     payload.state == "committed"
@@ -412,11 +411,9 @@ class Council:
             before = known.launch, known.attempt
         self.recovery.follow_fence(payload.fence)
         state = self.cluster.update_job(signal, payload, now)
-        self.cluster.restarted.clear()  # only an engine reads them
         self.store.spares_moved = True  # a spare on which a job ran may be free now
         decisions: list[Decision] = []
         if state is not None:
-            self.cluster.submitted_again.clear()  # only an engine reads them
             if before is not None and before[0] and before[0] != state.launch:
                 decisions += self.store.submitted_again(state, now)
             for incident in self.open.values():

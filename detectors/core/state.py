@@ -9,6 +9,7 @@ time. A lost GPU keeps the names it had.
 """
 
 import re
+from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Any, Final
 
@@ -406,10 +407,11 @@ class ClusterState:
         self._index_jobs()
         #: Reason -> number of signals that could not be used; exported as a metric.
         self.counted: dict[str, int] = {}
-        #: Jobs that began a new attempt; the reader clears the list.
-        self.restarted: list[str] = []
-        #: The same for jobs that were submitted again.
-        self.submitted_again: list[str] = []
+        self._attempt_began: Callable[[str, bool], None] = lambda job, is_new_launch: None
+
+    def watch_attempts(self, began: Callable[[str, bool], None]) -> None:
+        """Have `began` called with each job that begins an attempt, and whether a new launch."""
+        self._attempt_began = began
 
     def count(self, reason: str) -> None:
         """Count a signal that is not used."""
@@ -496,7 +498,7 @@ class ClusterState:
             if again or not same:
                 old.set_members(job)
                 old.begin(attempt, now)
-                self.restarted.append(old.name)
+                self._attempt_began(old.name, False)
             elif (old.job.launcher, old.job.spares) != (job.launcher, job.spares):
                 old.job = job
         if payload.user is not None:
@@ -506,8 +508,7 @@ class ClusterState:
 
     def _begin_launch(self, state: JobState, launch: str, attempt: int, now: float) -> None:
         state.begin_launch(launch, attempt, now)
-        self.restarted.append(state.name)
-        self.submitted_again.append(state.name)
+        self._attempt_began(state.name, True)
 
     @staticmethod
     def _groups(payload: JobPayload, base: Job) -> dict[str, tuple[tuple[int, ...], ...]]:
@@ -556,7 +557,7 @@ class ClusterState:
                 self.count("old attempt")
                 return None
             state.begin(attempt, now)
-            self.restarted.append(state.name)
+            self._attempt_began(state.name, False)
         return state
 
     def step(self, signal: Signal, payload: StepPayload, now: float) -> JobState | None:

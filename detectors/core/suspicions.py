@@ -200,6 +200,13 @@ class SuspicionTable:
             known.reason_code = reason_code
             self.dirty[key] = None
 
+    def abstain(self, abstaining: bool) -> None:
+        """Begin or end to abstain from votes on silence, and vote on it again."""
+        self.abstaining = abstaining
+        for key, known in self.by_key.items():
+            if known.details.silence:
+                self.dirty[key] = None
+
     def last(self, job: str) -> None:
         """Publish votes about a whole job after those about its parts."""
         for key in [

@@ -18,6 +18,7 @@ from support.examples import examples
 
 from detectors.core.council import Council
 from detectors.core.engine import Engine
+from detectors.core.rules.silent_nodes import SilenceRule
 from outrider.config.policy import Policy
 from outrider.fleet import Fleet, Node
 from outrider.incidents import Action, IncidentChange, Vote, WitnessView
@@ -157,7 +158,8 @@ class CoreMachine(RuleBasedStateMachine):
             self.cluster.signal("maintenance", node=node, value="off")
         self.cluster.run(30)
         for engine in self.cluster.engines.values():
-            assert set(engine.silence.cases) <= self.down
+            [silence] = [rule for rule in engine.rules if isinstance(rule, SilenceRule)]
+            assert set(silence.cases) <= self.down
         silence = SILENT | {"path.broken", "agent.lost"}
         about = {
             one.subject.node for one in self.cluster.council.open.values() if one.fault in silence

@@ -338,10 +338,6 @@ def test_new_job_with_the_name_of_an_ended_one_has_no_history() -> None:
     assert driver.council.unsaved
     driver.change_leader()
     assert not driver.council.recovery.failures and not driver.council.recovery.replaced
-    driver.council.observe(
-        Signal(t=1.0, kind="job", job="j1", value=2, data={"slots": [["n1", 0]]}), driver.now
-    )
-    assert not driver.council.cluster.restarted, "the council does not use them"
 
 
 @pytest.mark.parametrize("mode", ["act", "advise"])

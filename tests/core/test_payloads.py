@@ -1,6 +1,6 @@
 """Payloads of signals: each rule gets the record of its kind, and no malformed value reaches it."""
 
-from inspect import get_annotations, unwrap
+from inspect import get_annotations
 from typing import Any
 
 import pytest
@@ -36,9 +36,11 @@ def test_each_kind_has_a_payload() -> None:
 
 def test_rules_take_the_payload_of_their_kind() -> None:
     engine = Engine(small_fleet(), Policy(), "w1", WITNESSES)
-    for kind, handler in engine.handlers.items():
-        wanted = get_annotations(unwrap(handler), eval_str=True)["payload"]
-        assert issubclass(PAYLOADS[kind], wanted), kind
+    assert engine.rules.handlers.keys() == KINDS.keys(), "some rule reads each kind"
+    for kind, handlers in engine.rules.handlers.items():
+        for handler in handlers:
+            wanted = get_annotations(handler, eval_str=True)["payload"]
+            assert issubclass(PAYLOADS[kind], wanted), kind
 
 
 @pytest.mark.parametrize("kind", sorted(KINDS))

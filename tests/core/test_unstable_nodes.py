@@ -5,9 +5,11 @@ from hypothesis import HealthCheck, example, given, settings
 from hypothesis import strategies as st
 from support.examples import examples
 
+from detectors.core.rules.base import RuleContext
 from detectors.core.rules.unstable_nodes import CALM_SECONDS_MAX, UnstableNodeRule
 from detectors.core.state import ClusterState
 from detectors.core.suspicions import SuspicionTable
+from outrider.config.policy import Policy
 from outrider.incidents import Verdict
 from outrider.signals import Subject
 
@@ -109,22 +111,23 @@ def test_each_series_of_silences_is_reported_once_and_ends_after_a_calm(
     """Confirmed only after three silences and half an hour; retracted after a longer calm."""
     fleet = small_fleet()
     docket = SuspicionTable("w1", 10.0)
-    away: set[str] = set()
-    rule = UnstableNodeRule(ClusterState(fleet), docket, away.__contains__)
+    away: dict[str, float] = {}
+    context = RuleContext(ClusterState(fleet), docket, Policy())
+    rule = UnstableNodeRule(context, lambda node, now: away.get(node), lambda node: True)
     now, reported, returns = 0.0, 0, []
     sure = False
     for silent, between in series:
         back = now + silent
-        away.add("n3")
+        away["n3"] = silent
         while (due := rule.next_due()) <= back:
-            rule.advance(due)
-        away.clear()
+            rule.run_if_due(due)
         now = back
-        rule.returned("n3", silent, now, alone=True)
+        rule.node_returned("n3", now)
+        away.clear()
         returns.append(now)
         end = now + between
         while (due := rule.next_due()) <= end:
-            rule.advance(due)
+            rule.run_if_due(due)
             found = docket.find("node.unstable", Subject(node="n3"))
             if found is not None and found.verdict is Verdict.FAULTY:
                 assert len([when for when in returns if due - when <= 4 * 3600.0]) >= 3

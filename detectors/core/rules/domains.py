@@ -14,11 +14,10 @@ from dataclasses import dataclass
 from math import ceil
 from typing import Any, Protocol
 
+from detectors.core.rules.base import LateNode, Rule, RuleContext
 from detectors.core.rules.silent_nodes import HOLD_SECONDS, Case, SilenceRule
 from detectors.core.state import ClusterState, JobState
-from detectors.core.suspicions import SuspicionTable
 from detectors.core.window import Arrivals
-from outrider.config.policy import Policy
 from outrider.incidents import Evidence, VoteDetails, confirmation
 from outrider.signals import Subject
 
@@ -140,12 +139,12 @@ def _moved(cluster: ClusterState, node: str) -> float:
     return max(state.moved_t for state in cluster.jobs_on(node))
 
 
-class DomainRule:
+class DomainRule(Rule):
     """Detects common causes of silent nodes, for one witness.
 
     Args:
-        cluster, arrivals, suspicions, policy: state of the cluster, heartbeats, time-outs.
-        silence: the cases of single nodes.
+        arrivals: the heartbeats of all nodes.
+        silence: the cases of single nodes, whose verdicts this rule may hold back.
         locate: failing and working parts -> common causes.
         above: a part -> vertices of the topology above it.
         is_hung: see `IsHung`.
@@ -153,20 +152,18 @@ class DomainRule:
 
     def __init__(
         self,
-        cluster: ClusterState,
+        context: RuleContext,
         arrivals: Arrivals,
-        suspicions: SuspicionTable,
-        policy: Policy,
         silence: SilenceRule,
         locate: Locate,
         above: Above,
         is_hung: IsHung,
     ) -> None:
-        self.cluster = cluster
+        super().__init__(context)
+        cluster = context.cluster
         self.arrivals = arrivals
-        self.suspicions = suspicions
-        self.policy = policy
         self.silence = silence
+        silence.holds = self.holds
         self.locate = locate
         self._is_hung = is_hung
         self._siblings: dict[str, list[list[int]]] = {}
@@ -233,22 +230,25 @@ class DomainRule:
 
     def next_due(self) -> float:
         """Return when `advance` has something to do."""
-        return min(
-            self._outage_due, self._settles_at if self._settles_at is not None else float("inf")
-        )
+        if self._settles_at is not None and self._settles_at < self._outage_due:
+            return self._settles_at
+        return self._outage_due
 
-    def advance(self, now: float, limit: bool) -> None:
-        """Do what is due. `limit`: a silent node has reached its hard limit."""
-        if limit or (self._settles_at is not None and now >= self._settles_at):
-            self.check(now)
+    def advance(self, now: float) -> None:
+        """Search for common causes once no more nodes fall silent, and for jobs that they ended."""
+        if self._settles_at is not None and now >= self._settles_at:
+            self._check(now)
         if now >= self._outage_due:
             self._check_outages(now)
 
-    def check(self, now: float) -> None:
-        """Search for common causes.
+    def nodes_late(self, nodes: Sequence[LateNode], now: float) -> None:
+        self._check(now)
 
-        Call it when a node becomes late, sends heartbeats again, or reaches its hard limit.
-        """
+    def silence_past_limit(self, now: float) -> None:
+        self._check(now)
+
+    def _check(self, now: float) -> None:
+        """Search for common causes."""
         cases = self.silence.cases
         self._retract_recovered(now)
         if len(cases) < QUIET_MIN:
@@ -295,7 +295,7 @@ class DomainRule:
             (vertex for vertex in self._above(("node", node)) if vertex in self._vertices), None
         )
 
-    def heard(self, now: float) -> None:
+    def node_returned(self, node: str, now: float) -> None:
         """Handle a heartbeat of a silent node: a common cause may be over."""
         if self._suspected:
             self._retract_recovered(now)

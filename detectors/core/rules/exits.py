@@ -5,10 +5,12 @@ The cause is the rank that ended without reporting an error before. A rank that 
 victim: it joins, and opens nothing while the search for the cause is still on.
 """
 
-from collections.abc import Callable
+from collections.abc import Mapping
 
-from detectors.core.state import ClusterState, JobState
-from detectors.core.suspicions import SuspicionTable
+from detectors.core.rules.base import ExitCause, Handler, Rule, RuleContext
+from detectors.core.rules.port_links import PEER_ERROR_SECONDS
+from detectors.core.rules.silent_nodes import SilenceRule
+from detectors.core.state import JobState
 from outrider.incidents import Evidence, StopKind, VoteDetails, confirmation
 from outrider.signals import (
     CollectiveErrorPayload,
@@ -50,44 +52,16 @@ TEARDOWN_SECONDS = 60.0
 LASTS_SECONDS = 60.0
 
 
-Explains = Callable[[JobState, int, str, float], tuple[str, Evidence] | bool]
-
-#: (job, rank, now) -> whether what the rank sits on is suspect; until when that is open.
-Suspect = Callable[[JobState, int, float], bool]
-Undecided = Callable[[JobState, int, float], float | None]
-Doubted = Callable[[JobState], bool]
-Blames = Callable[[JobState, float], str | None]
-
-
-class ExitRule:
-    """Judge exits of ranks for one witness.
+class ExitRule(Rule):
+    """Judge exits of ranks for one witness. The other rules are asked for their causes.
 
     Args:
-        cluster, suspicions: state of the cluster, and the suspicions of the witness.
-        explains: (job, rank, text, now) -> True if another suspicion has taken the exit as its
-            evidence; the fault and its evidence if it is another fault; False if nothing explains
-            it.
-        suspect: whether the rank's own GPU, or a port of its node, is suspected: then even a
-            victim's exit is that fault's evidence.
-        undecided: until when it is open whether a port of the rank's node is down or only blinks,
-            or None.
-        doubted: whether a node of the job is silent and being judged.
-        blames: the node that the job's ranks lost, if most of their transport errors involve it.
+        silence: knows the silent nodes, and the nodes that ranks have lost.
     """
 
-    def __init__(
-        self,
-        cluster: ClusterState,
-        suspicions: SuspicionTable,
-        explains: Explains,
-        suspect: Suspect,
-        undecided: Undecided,
-        doubted: Doubted,
-        blames: Blames,
-    ) -> None:
-        self.cluster, self.suspicions = cluster, suspicions
-        self._explains, self._suspect, self._undecided = explains, suspect, undecided
-        self._doubted, self._blames = doubted, blames
+    def __init__(self, context: RuleContext, silence: SilenceRule) -> None:
+        super().__init__(context)
+        self._silence = silence
         #: (job, rank) -> when its own collective failed in this attempt.
         self._complained: dict[tuple[str, int], float] = {}
         #: job -> (when, rank, code, when to look): the first victim, waiting for a cause.
@@ -95,7 +69,14 @@ class ExitRule:
         #: job -> (rank, code, when to look): an exit whose node's port may turn out to be down.
         self._open: dict[str, tuple[int, int, float]] = {}
 
-    def peer_error(
+    def reads(self) -> Mapping[str, Handler]:
+        return {
+            "collective_error": self._peer_error,
+            "collective_timeout": self._peer_error,
+            "process_exit": self._exit,
+        }
+
+    def _peer_error(
         self,
         signal: Signal,
         payload: CollectiveErrorPayload | CollectiveTimeoutPayload,
@@ -107,7 +88,7 @@ class ExitRule:
                 self._complained.clear()
             self._complained[(signal.job, signal.rank)] = now
 
-    def exit(self, signal: Signal, payload: ProcessExitPayload, now: float) -> None:
+    def _exit(self, signal: Signal, payload: ProcessExitPayload, now: float) -> None:
         """Judge a rank's process that ended."""
         state = self.cluster.job_of(signal, payload, now)
         if state is None or not isinstance(signal.value, int | float):
@@ -148,17 +129,29 @@ class ExitRule:
             )
         elif code in VICTIM_CODES or (state.name, rank) in self._complained:
             text = f"rank {rank} ended with {_words(code)}"
-            if (
-                code not in TERMINATED
-                and self._suspect(state, rank, now)
-                and self._explains(state, rank, text, now) is True
-            ):
+            lead = None if code in TERMINATED else self.rules.exit_lead(state, rank, now)
+            if lead and lead.is_suspected and self._cause(state, rank, text, now) is True:
                 return
             self._waiting.setdefault(state.name, (now, rank, code, now + SHORT_SECONDS))
-        elif (until := self._undecided(state, rank, now)) is not None:
-            self._open.setdefault(state.name, (rank, code, until))
+        elif (lead := self.rules.exit_lead(state, rank, now)) and lead.open_until is not None:
+            self._open.setdefault(state.name, (rank, code, lead.open_until))
         else:
             self._first(state, rank, code, now)
+
+    def _cause(self, state: JobState, rank: int, text: str, now: float) -> ExitCause:
+        """Return what the other rules know of why a rank ended."""
+        if not 0 <= rank < state.size:
+            return False
+        found = self.rules.explain_exit(state, rank, text, now)
+        if found is not True or self.suspicions.hindsight:
+            return found
+        # The incident of a suspicion from before this attempt may be closed, and would restart
+        # nothing. So the exit is a fault of its own, which that incident takes in if it is open.
+        node = state.slots[rank][0]
+        return not any(
+            one.subject.node == node and one.response == "restart" and one.since < state.began_t
+            for one in self.suspicions.by_key.values()
+        )
 
     def _note_outcome(
         self, state: JobState, rank: int | None, code: int, reason: str, now: float
@@ -239,13 +232,17 @@ class ExitRule:
             state = self.cluster.jobs.get(name)
             if now < due:
                 continue
-            if state is not None and now < when + CAUSE_SECONDS and self._doubted(state):
+            if (
+                state is not None
+                and now < when + CAUSE_SECONDS
+                and self._silence.is_in_doubt(state)
+            ):
                 # A silent node of the job may turn out to be the cause.
                 self._waiting[name] = (when, rank, code, when + CAUSE_SECONDS)
                 continue
             del self._waiting[name]
             if state is not None and not state.planned and code not in TERMINATED:
-                blamed = self._blames(state, now)
+                blamed = self._silence.most_lost_peer(state, PEER_ERROR_SECONDS, now)
                 if blamed is not None:
                     self._suspect_path(state, rank, code, blamed, now)
                 else:
@@ -323,7 +320,7 @@ class ExitRule:
         reason_code: str,
         response: str,
     ) -> None:
-        found = self._explains(state, rank, text, now) if fault == "job.rank_exit" else False
+        found = self._cause(state, rank, text, now) if fault == "job.rank_exit" else False
         if found is True:
             return
         more: tuple[Evidence, ...] = ()

@@ -1,9 +1,9 @@
 """Driver calls that do not return, tasks blocked in the driver, ranks that end on a suspect GPU."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 
-from detectors.core.state import ClusterState, Gpu, GpuIndex
-from detectors.core.suspicions import SuspicionTable
+from detectors.core.rules.base import ExitCause, Handler, Rule, RuleContext
+from detectors.core.state import Gpu, GpuIndex, JobState
 from outrider.incidents import Evidence, confirmation
 from outrider.signals import DriverCallPayload, Signal, Subject
 
@@ -20,31 +20,31 @@ ENDS_RANKS, FRESH_SECONDS = ("gpu.ecc_contained", "gpu.nvlink", "gpu.missing"), 
 LASTS_SECONDS = 300.0
 
 
-class GpuDriverRule:
+class GpuDriverRule(Rule):
     """The rule for the GPU driver of one witness.
 
     Args:
-        cluster, gpus, suspicions: nodes and jobs, GPU identities, the witness's suspicions.
+        gpus: the identities of the GPUs.
         odd_one: returns a text if a GPU idles while its peers spin in a collective, else None.
     """
 
+    explains_stalls = ("driver_call", "kernel")
+
     def __init__(
-        self,
-        cluster: ClusterState,
-        gpus: GpuIndex,
-        suspicions: SuspicionTable,
-        odd_one: Callable[[Gpu, float], str | None],
+        self, context: RuleContext, gpus: GpuIndex, odd_one: Callable[[Gpu, float], str | None]
     ) -> None:
-        self.cluster = cluster
+        super().__init__(context)
         self.gpus = gpus
-        self.suspicions = suspicions
         self._odd_one = odd_one
         #: GPUs with a driver call that does not return: (gpu, since when, call).
         self.stuck: dict[int, tuple[Gpu, float, str]] = {}
         #: node -> kernel message about a task that hangs in the GPU driver: (when, text).
         self.hung_tasks: dict[str, tuple[float, str]] = {}
 
-    def driver_call(self, signal: Signal, payload: DriverCallPayload, now: float) -> None:
+    def reads(self) -> Mapping[str, Handler]:
+        return {"driver_call": self._driver_call}
+
+    def _driver_call(self, signal: Signal, payload: DriverCallPayload, now: float) -> None:
         """Handle a call into the driver that has not returned yet."""
         gpu = self.gpus.find(signal, payload)
         if gpu is None or not isinstance(signal.value, int | float):
@@ -67,7 +67,7 @@ class GpuDriverRule:
         else:
             self._hung(node, now, ())
 
-    def repaired(self, node: str, now: float) -> None:
+    def node_repaired(self, node: str, now: float) -> None:
         """Forget a task that hung before its node was returned to service."""
         if self.hung_tasks.pop(node, None) is not None:
             reason = f"{node} was returned to service"
@@ -87,12 +87,10 @@ class GpuDriverRule:
             if node in state.node_ranks and node not in known and now - when <= LASTS_SECONDS:
                 self._hung(node, now, (piece,))
 
-    def exit(self, job: str, rank: int, node: str, index: int, text: str, now: float) -> bool:
-        """Handle the end of a rank: return whether its GPU was suspect already.
-
-        The exit then confirms that.
-        """
-        piece = confirmation(now, "process_exit", Subject(job=job, rank=rank), text)
+    def explain_exit(self, state: JobState, rank: int, text: str, now: float) -> ExitCause:
+        """Return whether the rank's GPU was suspected already; the exit then confirms that."""
+        node, index = state.slots[rank]
+        piece = confirmation(now, "process_exit", Subject(job=state.name, rank=rank), text)
         gpu = self.gpus.at(node, index)
         if gpu is not None and id(gpu) in self.stuck:
             self._stuck(gpu, now, (piece,))

@@ -4,15 +4,15 @@ Counters are judged by their growth since the first reading: what was counted be
 is not new. Errors that healthy GPUs have too are compared with the other GPUs of the node.
 """
 
-from collections.abc import Collection, Iterable
+from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, field
 from statistics import median
 from typing import Final
 
 from detectors.core.collective_waits import SPINNING_POWER, gpu_load, is_waiting
+from detectors.core.rules.base import Handler, Rule, RuleContext
 from detectors.core.rules.pcie import CorrectedErrors
-from detectors.core.state import ClusterState, Gpu, GpuIndex
-from detectors.core.suspicions import SuspicionTable
+from detectors.core.state import Gpu, GpuIndex
 from outrider.catalogue.codes import recovery_wanted
 from outrider.incidents import Evidence, confirmation
 from outrider.signals import (
@@ -172,12 +172,13 @@ class _Node:
     shared: dict[str, _Shared] = field(default_factory=dict)
 
 
-class GpuHealthRule:
+class GpuHealthRule(Rule):
     """The rule for gauges and counters of GPUs, of one witness."""
 
-    def __init__(self, cluster: ClusterState, gpus: GpuIndex, suspicions: SuspicionTable) -> None:
-        self.cluster, self.gpus, self.suspicions = cluster, gpus, suspicions
-        hindsight = suspicions.hindsight
+    def __init__(self, context: RuleContext, gpus: GpuIndex) -> None:
+        super().__init__(context)
+        self.gpus = gpus
+        hindsight = self.suspicions.hindsight
         self._readings = HINDSIGHT_READINGS if hindsight else READINGS
         self._window = float("inf") if hindsight else WINDOW_SECONDS
         self._flood = HINDSIGHT_FLOOD_SECONDS if hindsight else FLOOD_SECONDS
@@ -189,7 +190,15 @@ class GpuHealthRule:
         self._links_down: dict[int, tuple[float, str]] = {}
         #: Node -> when its GPUs are compared.
         self._compare_at: dict[str, float] = {}
-        self.due = float("inf")
+
+    def reads(self) -> Mapping[str, Handler]:
+        return {
+            "ecc": self._ecc,
+            "row_remap": self._row_remap,
+            "nvlink": self._nvlink,
+            "gpu_state": self._state,
+            "gpu_count": self._gpu_count,
+        }
 
     def _card(self, signal: Signal, payload: GpuPayload) -> _Card | None:
         gpu = self.gpus.find(signal, payload)
@@ -216,7 +225,7 @@ class GpuHealthRule:
 
     # --- memory ---
 
-    def ecc(self, signal: Signal, payload: EccPayload, now: float) -> None:
+    def _ecc(self, signal: Signal, payload: EccPayload, now: float) -> None:
         """Handle ECC counters: uncorrected errors are a fault, corrected ones in a flood."""
         card = self._card(signal, payload)
         if card is None:
@@ -241,7 +250,7 @@ class GpuHealthRule:
                 "ecc",
             )
 
-    def row_remap(self, signal: Signal, payload: RowRemapPayload, now: float) -> None:
+    def _row_remap(self, signal: Signal, payload: RowRemapPayload, now: float) -> None:
         """Handle rows that could not be remapped, or wait for a reset to be."""
         card = self._card(signal, payload)
         if card is None:
@@ -268,7 +277,7 @@ class GpuHealthRule:
 
     # --- links of the GPU ---
 
-    def nvlink(self, signal: Signal, payload: NvlinkPayload, now: float) -> None:
+    def _nvlink(self, signal: Signal, payload: NvlinkPayload, now: float) -> None:
         """Handle NVLink counters: a link that went down, and errors."""
         card = self._card(signal, payload)
         if card is None:
@@ -351,7 +360,7 @@ class GpuHealthRule:
 
     # --- state ---
 
-    def state(self, signal: Signal, payload: GpuStatePayload, now: float) -> None:
+    def _state(self, signal: Signal, payload: GpuStatePayload, now: float) -> None:
         """Handle clocks, heat, power and load of a GPU."""
         card = self._card(signal, payload)
         if card is None:
@@ -406,7 +415,7 @@ class GpuHealthRule:
             "gpu.other", gpu, signal, now, text, "recovery_action", response=asked, repair=repair
         )
 
-    def count(self, signal: Signal, payload: GpuCountPayload, now: float) -> None:
+    def _gpu_count(self, signal: Signal, payload: GpuCountPayload, now: float) -> None:
         """Handle the number of GPUs that a node shows.
 
         A signal that names a GPU, or lists one in `lost`, says which one is missing.
@@ -449,7 +458,7 @@ class GpuHealthRule:
             lasts=LASTS_SECONDS,
         )
 
-    def slow(self, node: str, index: int | None, text: str, now: float) -> None:
+    def rank_is_slow(self, node: str, index: int | None, text: str, now: float) -> None:
         """Handle a rank that holds up its job: the second layer for what slows its GPU.
 
         Args:
@@ -474,7 +483,7 @@ class GpuHealthRule:
         """Compare the node's GPUs as soon as all of them have been read."""
         if node not in self._compare_at:
             self._compare_at[node] = now + COMPARE_SECONDS
-            self.due = min(self.due, now + COMPARE_SECONDS)
+            self.wake_at(now + COMPARE_SECONDS)
 
     def _is_usual(self, card: _Card) -> bool:
         """Return whether a GPU's clock is near that of its peers at the last comparison."""
@@ -487,7 +496,7 @@ class GpuHealthRule:
             if now >= due:
                 del self._compare_at[node]
                 self._compare_cards(self._nodes[node], now)
-        self.due = min(self._compare_at.values(), default=float("inf"))
+        self.wake_at(min(self._compare_at.values(), default=float("inf")))
 
     def _compare_cards(self, node: _Node, now: float) -> None:
         working = [card for card in node.cards if card.works()]

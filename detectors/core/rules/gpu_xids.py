@@ -1,10 +1,12 @@
 """Xids and SXids: joins the driver's lines into one case for each cause, and suspects the part."""
 
+from collections.abc import Mapping
 from dataclasses import replace
-from typing import Any, Final
+from typing import Final
 
 import msgspec
 
+from detectors.core.rules.base import ExitCause, ExitLead, Handler, Rule, RuleContext
 from detectors.core.rules.gpu_program_errors import ProgramErrors
 from detectors.core.rules.gpu_xid_cases import (
     BURST_SECONDS,
@@ -16,8 +18,7 @@ from detectors.core.rules.gpu_xid_cases import (
     CodeCase,
     Role,
 )
-from detectors.core.state import ClusterState, Gpu, GpuIndex
-from detectors.core.suspicions import SuspicionTable
+from detectors.core.state import Gpu, GpuIndex, JobState
 from outrider.catalogue.codes import CodeBook, Reading, read_code, read_repeated
 from outrider.catalogue.faults import RESPONSES, Response
 from outrider.incidents import Evidence, VoteDetails, confirmation, vote_key
@@ -99,18 +100,20 @@ _FAILED_STARTS: Final[dict[str, tuple[str, str | None]]] = {
 }
 
 
-class GpuXidRule:
+class GpuXidRule(Rule):
     """The rule for Xids and SXids of one witness.
 
     Args:
-        cluster, gpus, suspicions: nodes and jobs, GPU identities, the witness's suspicions.
+        gpus: the identities of the GPUs.
         codes: the catalogue's codes, with the site's overrides.
     """
 
-    def __init__(
-        self, cluster: ClusterState, gpus: GpuIndex, suspicions: SuspicionTable, codes: CodeBook
-    ) -> None:
-        self.cluster, self.gpus, self.suspicions, self.codes = cluster, gpus, suspicions, codes
+    explains_stalls = ("xid", "sxid", "kernel")
+
+    def __init__(self, context: RuleContext, gpus: GpuIndex, codes: CodeBook) -> None:
+        super().__init__(context)
+        self.gpus = gpus
+        self.codes = codes
         #: node -> its cases, oldest first.
         self.cases: dict[str, list[CodeCase]] = {}
         #: node -> its present boot, as heartbeats report it.
@@ -119,19 +122,20 @@ class GpuXidRule:
         self.since: dict[str, float] = {}
         self._waiting: list[tuple[float, Signal, XidPayload]] = []
         self._programs: dict[str, ProgramErrors] = {}
-        #: When `advance` has something to do.
-        self._due = float("inf")
         #: GPU -> when an error was last injected into it for a test.
         self._injected: dict[int, float] = {}
         #: GPU and number of a link -> when it reported errors that count if repeated.
         self._links: dict[tuple[int, int | None], list[float]] = {}
         #: Node and process -> when a memory error of the GPU ended it.
         self._killed: dict[tuple[str, str], float] = {}
-        self._case_seconds = HINDSIGHT_CASE_SECONDS if suspicions.hindsight else CASE_SECONDS
+        self._case_seconds = HINDSIGHT_CASE_SECONDS if self.suspicions.hindsight else CASE_SECONDS
 
     # --- signals ---
 
-    def code(self, signal: Signal, payload: XidPayload, now: float) -> None:
+    def reads(self) -> Mapping[str, Handler]:
+        return {"xid": self._code, "sxid": self._code, "kernel": self._kernel}
+
+    def _code(self, signal: Signal, payload: XidPayload, now: float) -> None:
         """Handle one line of the driver."""
         boot = payload.boot
         if boot is not None and signal.node in self.cluster.row:
@@ -151,10 +155,20 @@ class GpuXidRule:
             return
         self._read(signal, payload, now)
 
-    def booted(
-        self, node: str, boot: Any, again: bool, now: float, why: str = "has booted"
+    def node_booted(self, node: str, boot: str | int | None, again: bool, now: float) -> None:
+        """Read the lines that waited for the boot to be known; retract errors of the one before."""
+        self._begin_boot(node, boot, again, now, "has booted")
+
+    def node_repaired(self, node: str, now: float) -> None:
+        """Forget earlier errors of the node's GPUs.
+
+        They would explain the next rank that ends there, and no new incident would be opened.
+        """
+        self._begin_boot(node, self.boots.get(node), True, now, "was returned to service")
+
+    def _begin_boot(
+        self, node: str, boot: str | int | None, again: bool, now: float, why: str
     ) -> None:
-        """Handle a heartbeat of the first known boot, or of another boot than before (`again`)."""
         self.boots[node] = boot
         if again:
             self.since[node] = now
@@ -181,10 +195,10 @@ class GpuXidRule:
                 self._retract(case, now, f"{node} {why} since")
         self.cases[node] = kept
 
-    def driver_event(self, signal: Signal, payload: KernelPayload, now: float) -> bool:
-        """Handle a kernel event of the GPU driver; return whether it is one."""
+    def _kernel(self, signal: Signal, payload: KernelPayload, now: float) -> None:
+        """Handle a kernel event of the GPU driver, or the first line of a boot."""
         if signal.node not in self.cluster.row:
-            return False
+            return
         match payload.event:
             case "gpu_identity":
                 self._found(signal, payload, now)
@@ -192,13 +206,22 @@ class GpuXidRule:
                 self._failed_start(signal, payload, now)
             case "nvlink_detect_failed":
                 self._unknown_links(signal, payload, now)
-            case "user_fault":
-                # A process that a memory error of its GPU ends may crash: no error of its own.
-                ended = self._killed.get((str(signal.node), str(payload.pid)), float("-inf"))
-                return now - ended <= VICTIM_SECONDS
+            case "boot":
+                self._boot_line(str(signal.node), payload.boot, now)
             case _:
-                return False
-        return True
+                pass
+
+    def _boot_line(self, node: str, boot: str | int | None, now: float) -> None:
+        known = self.boots.get(node)
+        # Live, the first boot comes with a heartbeat; a finished log has none.
+        if boot is not None and boot != known and (known or self.suspicions.hindsight):
+            self.rules.node_booted(node, boot, True, now)
+        elif self.suspicions.hindsight:
+            self.node_booted(node, None, True, now)
+
+    def has_killed(self, node: str, pid: int | str | None, now: float) -> bool:
+        """Return whether a memory error of a GPU has just ended this process."""
+        return now - self._killed.get((node, str(pid)), float("-inf")) <= VICTIM_SECONDS
 
     def _found(self, signal: Signal, payload: KernelPayload, now: float) -> None:
         """Handle the driver's greeting of a GPU: one that was lost before a boot is back."""
@@ -479,11 +502,11 @@ class GpuXidRule:
 
     # --- other layers of evidence ---
 
-    def exit(self, job: str, rank: int, node: str, index: int, text: str, now: float) -> bool:
-        """Handle the end of a rank: return whether an error of its node's GPUs explains it.
-
-        The exit then confirms that error.
-        """
+    def explain_exit(self, state: JobState, rank: int, text: str, now: float) -> ExitCause:
+        """Return whether an error of the node's GPUs explains the exit, which then confirms it."""
+        job = state.name
+        node, index = state.slots[rank]
+        self._rank_failed(job, rank, node, index, now)
         cases = self.cases.get(node, ())
         for case in sorted(cases, key=lambda case: not _is_about(case, index)):
             cause = case.cause()
@@ -496,13 +519,15 @@ class GpuXidRule:
             return True
         return False
 
-    def suspects(self, node: str, index: int, now: float) -> bool:
-        """Return whether the driver has just reported a fault of this very GPU."""
-        return any(
+    def exit_lead(self, state: JobState, rank: int, now: float) -> ExitLead | None:
+        """Return a lead if the driver has just reported a fault of the rank's own GPU."""
+        node, index = state.slots[rank]
+        is_suspected = any(
             _is_about(case, index) and now - case.last <= VICTIM_SECONDS and not case.old
             for case in self.cases.get(node, ())
             if not case.recovered
         )
+        return ExitLead(is_suspected=True) if is_suspected else None
 
     def job_stalled(self, job: str, now: float, text: str) -> None:
         """Handle a stalled job: errors of its nodes' GPUs explain it."""
@@ -550,7 +575,7 @@ class GpuXidRule:
         if response in ("drain", "restart") and not (decisive or self.suspicions.hindsight):
             if case.page_at is None:
                 case.page_at = now + PAGE_AFTER_SECONDS
-                self._due = min(self._due, case.page_at)
+                self.wake_at(case.page_at)
             if case.waited:
                 response = "page" if _needs_operator(case) else "watch"
         name = "SXid" if cause.reading.code.code > 9999 else "Xid"
@@ -579,7 +604,7 @@ class GpuXidRule:
             text += f"; {line.reading.note}: check the device at the other end of the link"
             if case.page_at is None:
                 case.page_at = now + PAGE_AFTER_SECONDS
-                self._due = min(self._due, case.page_at)
+                self.wake_at(case.page_at)
             if not (case.waited or self.suspicions.hindsight):
                 response = "watch"
         self._suspect(case, now, response=response, sure=True, decisive=False, text=text)
@@ -656,7 +681,7 @@ class GpuXidRule:
         if errors.add(gpu, reading, payload, piece, now):
             self._report_repetitions(errors, now)
 
-    def rank_failed(self, job: str, rank: int, node: str, index: int, now: float) -> None:
+    def _rank_failed(self, job: str, rank: int, node: str, index: int, now: float) -> None:
         """Handle a rank that failed: different jobs that one GPU breaks are a second layer."""
         errors = self._programs.get(node)
         gpu = self.gpus.at(node, index) if errors is not None else None
@@ -698,7 +723,6 @@ class GpuXidRule:
 
     def advance(self, now: float) -> None:
         """Notify operators of errors without a second layer of evidence; forget what is over."""
-        self._due = float("inf")
         for node, cases in list(self.cases.items()):
             self._forget(cases, now)
             for case in cases:
@@ -708,7 +732,7 @@ class GpuXidRule:
                     case.waited = True
                     self._report(case, now)
                 else:
-                    self._due = min(self._due, case.page_at)
+                    self.wake_at(case.page_at)
             if not cases:
                 del self.cases[node]
 
@@ -716,10 +740,6 @@ class GpuXidRule:
         """Remove cases that are over; in a record the driver may report a recovery much later."""
         if not self.suspicions.hindsight:
             cases[:] = [case for case in cases if now - case.last <= self._case_seconds]
-
-    def next_due(self) -> float:
-        """Return when `advance` has something to do."""
-        return self._due
 
 
 def _is_info(reading: Reading) -> bool:

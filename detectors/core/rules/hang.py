@@ -9,19 +9,20 @@ second layer: collectives that time out, records that show who is missing. What 
 the job's last progress does not count: the ranks have gone on since.
 """
 
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass
 
 from detectors.core.collective_waits import Head, head_of_chain, timeout_record
-from detectors.core.state import PACE_STEPS, ClusterState, JobState, observed_t
-from detectors.core.suspicions import SuspicionTable
-from outrider.config.policy import Policy
+from detectors.core.engine_memory import EngineMemory
+from detectors.core.rules.base import Handler, Rule, RuleContext
+from detectors.core.state import PACE_STEPS, JobState, observed_t
 from outrider.incidents import Evidence, VoteDetails, confirmation
 from outrider.signals import (
     CollectiveTimeoutPayload,
     FlightRecordPayload,
     GroupRecord,
     KernelPayload,
+    Payload,
     Signal,
     Subject,
 )
@@ -77,32 +78,23 @@ class _Charge:
     code: str = "still"
 
 
-class HangRule:
+class HangRule(Rule):
     """Judge the progress of jobs for one witness.
 
     Args:
-        cluster: what is known of the site.
-        suspicions: where suspicions are kept.
-        policy: time-outs.
         node_suspected: (node, now) -> seconds for which a node has been suspected, or None.
         odd_gpu: see `OddGpu`.
     """
 
     def __init__(
         self,
-        cluster: ClusterState,
-        suspicions: SuspicionTable,
-        policy: Policy,
+        context: RuleContext,
         node_suspected: Callable[[str, float], float | None],
         odd_gpu: OddGpu,
     ) -> None:
-        self.cluster = cluster
-        self.suspicions = suspicions
-        self.policy = policy
+        super().__init__(context)
         self._node_suspected = node_suspected
         self._odd_gpu = odd_gpu
-        #: Jobs that have just been found hung, for the rules that have a suspect: (job, text).
-        self.found: list[tuple[str, str]] = []
         #: Jobs that hang: name -> in words; and the fault they are suspected of.
         self.suspected: dict[str, str] = {}
         self._faults: dict[str, str] = {}
@@ -113,11 +105,48 @@ class HangRule:
         self._timeouts: dict[str, list[tuple[float, Evidence]]] = {}
         #: Job -> rank -> state of its process, a key of `STUCK_STATES`.
         self._stuck: dict[str, dict[int, str]] = {}
-        self._due: float = 0.0
+        self._wake()
 
     # --- what comes in ---
 
-    def progressed(self, state: JobState, now: float) -> None:
+    def reads(self) -> Mapping[str, Handler]:
+        return {
+            "collective_timeout": self._timeout,
+            "flight_record": self._flight_record,
+            "kernel": self._process,
+            "process_exit": self._process_exit,
+        }
+
+    def job_advanced(self, state: JobState, now: float) -> None:
+        """Handle a new step; the first ones give the job its pace."""
+        self._progressed(state, now)
+        if state.steps_seen <= PACE_STEPS + 1:
+            self._wake()
+
+    def phase_reported(self, state: JobState, now: float) -> None:
+        """Handle a phase, which has its own limit."""
+        if state.moved_t == now:
+            self._progressed(state, now)
+        self._wake()
+
+    def job_described(self, state: JobState, now: float) -> None:
+        self._wake()
+
+    def recall(self, memory: EngineMemory, now: float) -> None:
+        self._wake()
+
+    def node_returned(self, node: str, now: float) -> None:
+        """Restart the time-outs of jobs on a node that sends heartbeats again."""
+        for state in self.cluster.jobs_on(node):
+            if state.name not in self.suspected:
+                state.moved_t = max(state.moved_t, now)
+
+    def stall_cause_reported(self, now: float) -> None:
+        """Report the jobs that hang again: the signal may name their cause."""
+        if self.suspected:
+            self._report_stalls(sorted(self.suspected.items()), now)
+
+    def _progressed(self, state: JobState, now: float) -> None:
         """Retract the suspicion of a job that makes progress again, and drop older evidence."""
         name = state.name
         if name in self.suspected:
@@ -127,12 +156,13 @@ class HangRule:
             if newer := [one for one in known if one[0] >= state.progress_t]:
                 self._timeouts[name] = newer
 
-    def ended(self, state: JobState, now: float) -> None:
+    def _process_exit(self, signal: Signal, payload: Payload, now: float) -> None:
         """Retract the suspicion of a job whose last rank has ended: someone stopped it."""
-        if state.name in self.suspected:
+        state = self.cluster.jobs.get(signal.job or "")
+        if state is not None and state.has_no_ranks and state.name in self.suspected:
             self._release(state, now, "all of its ranks have ended")
 
-    def new_attempt(self, state: JobState) -> None:
+    def new_attempt(self, state: JobState, now: float) -> None:
         """Forget what the ranks of the attempt before reported."""
         for table in (
             self.suspected,
@@ -143,13 +173,13 @@ class HangRule:
             self._stuck,
         ):
             table.pop(state.name, None)
-        self._due = 0.0
+        self._wake()
 
-    def wake(self) -> None:
+    def _wake(self) -> None:
         """Judge all jobs soon: a phase, a first pace or a new job may bring a deadline forward."""
-        self._due = 0.0
+        self.wake_at(0.0)
 
-    def timeout(self, signal: Signal, payload: CollectiveTimeoutPayload, now: float) -> None:
+    def _timeout(self, signal: Signal, payload: CollectiveTimeoutPayload, now: float) -> None:
         """Handle a collective of a rank that timed out.
 
         That is a second layer of evidence, and a record of how far the rank is.
@@ -167,9 +197,9 @@ class HangRule:
             text = signal.text or f"rank {signal.rank}: {what} timed out after {seconds} s"
             subject = Subject(job=state.name, rank=signal.rank)
             known.append((observed, confirmation(now, "collective_timeout", subject, text)))
-        self._judge(state, now)
+        self._judge_jobs([state], now)
 
-    def flight_record(self, signal: Signal, payload: FlightRecordPayload, now: float) -> None:
+    def _flight_record(self, signal: Signal, payload: FlightRecordPayload, now: float) -> None:
         """Handle a record of how far a rank is in its collectives."""
         state = self.cluster.jobs.get(signal.job or "")
         observed = observed_t(signal, payload, now)
@@ -177,10 +207,12 @@ class HangRule:
             return
         self._record(state, signal.rank, _Record(observed, now, payload.groups))
         if state.name in self.suspected or self.is_hung(state, now):
-            self._judge(state, now)
+            self._judge_jobs([state], now)
 
-    def process(self, signal: Signal, payload: KernelPayload, now: float) -> None:
+    def _process(self, signal: Signal, payload: KernelPayload, now: float) -> None:
         """Note that a rank's process is stopped or blocked in the kernel, or runs again."""
+        if not (payload.event or "").startswith("process_"):
+            return
         state = self.cluster.jobs.get(signal.job or "")
         if state is None or signal.rank is None or not 0 <= signal.rank < state.size:
             return
@@ -190,7 +222,7 @@ class HangRule:
         else:
             stuck.pop(signal.rank, None)
         if state.name in self.suspected:
-            self._judge(state, now)
+            self._judge_jobs([state], now)
 
     def _is_outdated(self, state: JobState, observed: float) -> bool:
         """Return whether the job has made progress since something was observed; count that."""
@@ -227,16 +259,11 @@ class HangRule:
 
     def advance(self, now: float) -> None:
         """Judge every job."""
-        self._due = float("inf")
-        for name in sorted(self.cluster.jobs):
-            state = self.cluster.jobs[name]
-            if state.reported and not state.ended and state.outcome is None:
-                self._judge(state, now)
+        states = (self.cluster.jobs[name] for name in sorted(self.cluster.jobs))
+        self._judge_jobs(
+            [one for one in states if one.reported and not one.ended and one.outcome is None], now
+        )
         self._due = max(self._due, now + 0.05)
-
-    def next_due(self) -> float:
-        """Return when `advance` has something to do."""
-        return self._due
 
     # --- judgement ---
 
@@ -271,28 +298,42 @@ class HangRule:
         soft, hard = self.limits(state)
         return now >= state.moved_t + (soft if soft is not None else hard)
 
-    def _judge(self, state: JobState, now: float) -> None:
+    def _judge_jobs(self, states: list[JobState], now: float) -> None:
+        found = [(state.name, text) for state in states if (text := self._judge(state, now))]
+        self._report_stalls(found, now)
+
+    def _report_stalls(self, stalled: list[tuple[str, str]], now: float) -> None:
+        """Report stalled jobs (name, text) to the rules: they confirm suspicions of their parts."""
+        for job, text in stalled:
+            self.rules.job_stalled(job, now, text)
+            # Suspected parts first, so that the stall joins the incident of its cause.
+            self.suspicions.last(job)
+
+    def _judge(self, state: JobState, now: float) -> str | None:
+        """Judge a job; return the text of its stall if that is new."""
         soft, hard = self.limits(state)
         if soft is None and self._timeouts.get(state.name):
             # Its own watchdog has reported a hang: no pace is needed.
             soft = min(hard, self.policy.hang_seconds_min)
         # Times are compared as sums, the very numbers that the deadline was set for.
         soft_t, hard_t = state.moved_t + (hard if soft is None else soft), state.moved_t + hard
-        self._due = min([self._due, *(when for when in (soft_t, hard_t) if when > now)])
+        for when in (soft_t, hard_t):
+            if when > now:
+                self.wake_at(when)
         if now < soft_t:
-            return
+            return None
         if self._node_first(state, now):
             # Also past the limit: a restart now would start the job on the silent node again.
-            self._due = min(self._due, now + 1.0)
-            return
+            self.wake_at(now + 1.0)
+            return None
         phase = state.phase or ("train" if state.stepping else "init")
         text = f"{state.name} has made no progress in {phase} for {now - state.moved_t:.0f} s"
         if state.steps.value is not None:
             text += f" (its usual step takes {state.steps.value:.2f} s)"
-        if state.name not in self.suspected:
-            self.found.append((state.name, text))
+        is_new = state.name not in self.suspected
         self._suspect(state, phase, text, now >= hard_t, now)
-        self._due = min(self._due, now + AGAIN_SECONDS)
+        self.wake_at(now + AGAIN_SECONDS)
+        return text if is_new else None
 
     def _node_first(self, state: JobState, now: float) -> bool:
         """Return whether a silent node of the job is being judged.
@@ -445,7 +486,7 @@ class HangRule:
             return False
         newest = max(record.arrived_t for record in records.values())
         if now < newest + SETTLE_SECONDS:
-            self._due = min(self._due, newest + SETTLE_SECONDS)
+            self.wake_at(newest + SETTLE_SECONDS)
             return True
         return False
 
@@ -459,7 +500,7 @@ class HangRule:
         self.suspicions.retract_subject(
             fault, Subject(job=state.name), now, reason, state.incarnation
         )
-        self._due = 0.0
+        self._wake()
 
 
 def _laggard(state: JobState) -> int | None:

@@ -7,12 +7,12 @@ awaited.
 
 import re
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from typing import Final
 
-from detectors.core.state import ClusterState
-from detectors.core.suspicions import SuspicionTable
+from detectors.core.rules.base import ExitCause, Handler, Rule, RuleContext
+from detectors.core.state import JobState
 from outrider.catalogue import FAULTS
 from outrider.incidents import Evidence, Verdict, VoteDetails, confirmation
 from outrider.parsers.host_kernel_messages import awaited_resource
@@ -105,28 +105,27 @@ class _Lockup:
         return self.hard or self.count >= LOCKUPS or self.seconds >= LOCKUP_SECONDS
 
 
-class HostRule:
+class HostRule(Rule):
     """Detects faults of machines in kernel events and reclaim notices, for one witness.
 
     Args:
-        cluster, suspicions: state of the cluster, and the suspicions of the witness.
         wait_in_storage, wait_in_driver: called with (node, seconds, evidence, now) for a blocked
-        task
-            that waits for a remote file system, or for the GPU's driver.
+            task that waits for a remote file system, or for the GPU's driver.
+        killed_by_gpu: (node, process, now) -> whether an error of a GPU has just ended the process.
     """
+
+    explains_stalls = ("kernel",)
 
     def __init__(
         self,
-        cluster: ClusterState,
-        suspicions: SuspicionTable,
+        context: RuleContext,
         wait_in_storage: Callable[[str, int, Evidence, float], None],
         wait_in_driver: Callable[[str, int, Evidence, float], None],
+        killed_by_gpu: Callable[[str, int | str | None, float], bool],
     ) -> None:
-        self.cluster = cluster
-        self.suspicions = suspicions
+        super().__init__(context)
         self._elsewhere = {"storage": wait_in_storage, "driver": wait_in_driver}
-        #: When `advance` has something to do.
-        self.due = float("inf")
+        self._killed_by_gpu = killed_by_gpu
         #: node -> when its memory gave an error that could not be corrected.
         self._memory: dict[str, float] = {}
         #: node -> its newest machine check or such an error.
@@ -145,13 +144,18 @@ class HostRule:
         #: Nodes on which the end of the fabric manager says nothing, until they boot.
         self._without_nvswitch: set[str] = set()
 
-    def kernel(self, signal: Signal, payload: KernelPayload, now: float) -> str | None:
-        """Handle a kernel event; return its name, or None if its node is unknown."""
+    def reads(self) -> Mapping[str, Handler]:
+        return {"kernel": self._kernel, "reclaim": self._reclaim, "process_exit": self._rank_ended}
+
+    def _kernel(self, signal: Signal, payload: KernelPayload, now: float) -> None:
+        """Handle a kernel event, unless it is about a network device or the state of a process."""
         node = signal.node
+        event = payload.event or ""
+        if event.startswith(("nic_", "process_")):
+            return
         if node is None or node not in self.cluster.row:
             self.cluster.count("kernel event of an unknown node")
-            return None
-        event = payload.event or ""
+            return
         text = signal.text or event.replace("_", " ")
         piece = confirmation(now, "kernel", Subject(node=node), text)
         match event:
@@ -183,9 +187,7 @@ class HostRule:
             case "hard_lockup" | "soft_lockup" | "cpu_stall":
                 self._stuck_cpu(node, event, payload.seconds, piece, now)
             case "user_fault" if self.suspicions.hindsight:  # live, the exit of the rank shows it
-                name = payload.name or "a process"
-                reason = f"{name} crashed on {node}: its own error"
-                self._suspect("job.app_error", node, now, (piece,), reason, event, response="watch")
+                self._crashed_process(node, payload, piece, now)
             case "driver_mismatch" | "other_cuda_library":
                 self._driver_version(node, event, piece, now)
             case "fabric_not_ready" | "fabric_manager_failed" | "no_nvswitch":
@@ -202,7 +204,18 @@ class HostRule:
                 self._shut_down.add(node)
             case _:
                 pass
-        return event
+        if event in ("panic", "thermal_shutdown", "hard_lockup"):
+            self.rules.node_failed(node, text, now)
+
+    def _crashed_process(
+        self, node: str, payload: KernelPayload, piece: Evidence, now: float
+    ) -> None:
+        """Show a process that crashed, unless a memory error of its GPU made it crash."""
+        if not self._killed_by_gpu(node, payload.pid, now):
+            reason = f"{payload.name or 'a process'} crashed on {node}: its own error"
+            self._suspect(
+                "job.app_error", node, now, (piece,), reason, "user_fault", response="watch"
+            )
 
     def _diagnosis(self, fault: str, node: str, piece: Evidence, now: float) -> None:
         reason = f"{node} reports: {' '.join(piece.text.split())[-160:]}"
@@ -346,14 +359,18 @@ class HostRule:
             decisive=False,
         )
 
-    def exit(self, job: str, rank: int, node: str, text: str, now: float) -> bool:
-        """Handle the end of a rank on a node whose memory has just failed.
+    def explain_exit(self, state: JobState, rank: int, text: str, now: float) -> ExitCause:
+        """Return whether the node's memory has just run out, or failed.
 
-        Returns True if it did: its job is lost, so the node is taken out now.
+        If it failed, the job is lost, so the node is taken out now.
         """
+        node = state.slots[rank][0]
+        killed = self._killed.get(node)
+        if killed is not None and now - killed.since <= OOM_SECONDS:
+            return "job.oom", killed.evidence[-1]
         if now - self._memory.get(node, float("-inf")) > OOM_SECONDS:
             return False
-        piece = confirmation(now, "process_exit", Subject(job=job, rank=rank), text)
+        piece = confirmation(now, "process_exit", Subject(job=state.name, rank=rank), text)
         reason = f"{node}: its memory gave an error that could not be corrected, and {text}"
         self._suspect(
             "node.memory", node, now, (piece,), reason, "memory_and_exit", response="restart"
@@ -368,7 +385,7 @@ class HostRule:
         if killed is None:
             subject = Subject(node=node, rank=rank, process=payload.pid)
             killed = self._killed[node] = _Killed(now, now + OOM_SECONDS, [], subject, [])
-            self.due = min(self.due, killed.due)
+            self.wake_at(killed.due)
         killed.since = now
         name = str(payload.name or "a process")
         if name not in killed.names and len(killed.names) < 5:
@@ -376,16 +393,11 @@ class HostRule:
         if len(killed.evidence) < 8:
             killed.evidence.append(piece)
 
-    def killed_for_memory(self, node: str, now: float) -> Evidence | None:
-        """Return the evidence that the kernel has just killed a process of a node."""
-        killed = self._killed.get(node)
-        if killed is None or now - killed.since > OOM_SECONDS:
-            return None
-        return killed.evidence[-1]
-
-    def rank_ended(self, node: str, now: float) -> None:
-        """Note that a rank ended on a node: its own incident explains what the kernel killed."""
-        self._ended[node] = now
+    def _rank_ended(self, signal: Signal, payload: Payload, now: float) -> None:
+        """Note that a rank failed on a node: its own incident explains what the kernel killed."""
+        node = self.cluster.node_of(signal)
+        if node is not None and signal.value:
+            self._ended[node] = now
 
     # --- processors and tasks ---
 
@@ -430,7 +442,7 @@ class HostRule:
             return
         if blocked is None:
             blocked = self._blocked[node] = _Blocked(now + STACK_SECONDS)
-            self.due = min(self.due, blocked.due)
+            self.wake_at(blocked.due)
         if process in blocked.tasks or len(blocked.tasks) < NAMES_MAX:
             blocked.tasks[process] = (str(payload.name or "a task"), found)
         blocked.seconds = max(blocked.seconds, seconds)
@@ -488,7 +500,7 @@ class HostRule:
 
     # --- reclaim and boots ---
 
-    def reclaim(self, signal: Signal, payload: Payload, now: float) -> None:
+    def _reclaim(self, signal: Signal, payload: Payload, now: float) -> None:
         """Handle the provider's notice that it will take the node."""
         node = signal.node
         if node is not None and node in self.cluster.row:
@@ -498,8 +510,10 @@ class HostRule:
             piece = confirmation(now, "reclaim", Subject(node=node), reason)
             self._suspect("node.reclaim", node, now, (piece,), reason, "reclaim")
 
-    def rebooted(self, node: str, now: float) -> None:
-        """Handle a boot of a node."""
+    def node_booted(self, node: str, boot: str | int | None, again: bool, now: float) -> None:
+        """Suspect a node that has booted again."""
+        if not again:
+            return
         jobs = self.cluster.jobs_on(node)
         orderly = node in self._shut_down and self.suspicions.hindsight
         self._shut_down.discard(node)
@@ -564,7 +578,7 @@ class HostRule:
                     )
         waiting = [one.due for one in self._blocked.values()]
         waiting += [one.due for one in self._killed.values()]
-        self.due = min(waiting, default=float("inf"))
+        self.wake_at(min(waiting, default=float("inf")))
 
     def _suspect(
         self,

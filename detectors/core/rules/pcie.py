@@ -4,11 +4,13 @@ A port reports its own errors and those of its link, which affect the devices be
 error of the port above a GPU is a fault of the GPU's path, not of a network device.
 """
 
-from collections.abc import Callable
-from typing import Final
+from collections.abc import Mapping
+from typing import Final, Protocol
 
-from detectors.core.state import ClusterState, GpuIndex
-from detectors.core.suspicions import SuspicionTable
+from msgspec import structs
+
+from detectors.core.rules.base import Handler, Rule, RuleContext
+from detectors.core.state import GpuIndex
 from detectors.core.table_shares import TableReserve
 from outrider.incidents import confirmation
 from outrider.signals import PciePayload, Signal, Subject
@@ -64,32 +66,70 @@ class CorrectedErrors:
         return ("watch" if burst >= BURST else None), total
 
 
-class PciePortRule:
-    """Detects errors of PCIe ports, for one witness, and names the devices below them.
+class NetworkDevices(Protocol):
+    """The rule for network devices, as far as their PCIe links are concerned."""
+
+    def addresses(self, node: str) -> list[str]:
+        """Return the addresses of a node's network devices that are known."""
+
+    def knows(self, signal: Signal) -> bool:
+        """Return whether a signal's address is that of a known network device."""
+
+    def pcie(self, signal: Signal, payload: PciePayload, now: float) -> None:
+        """Handle what the bus reports of a network device."""
+
+
+class PciePortRule(Rule):
+    """Detects errors of PCIe ports, for one witness, and passes on those of devices.
 
     Args:
-        cluster, suspicions: state of the cluster, and the suspicions of the witness.
         gpus: the GPUs that are known.
-        nics: node -> addresses of its network devices that are known.
+        of_gpu: handles what the bus reports of a GPU.
+        nics: the rule for network devices.
     """
 
     def __init__(
-        self,
-        cluster: ClusterState,
-        suspicions: SuspicionTable,
-        gpus: GpuIndex,
-        nics: Callable[[str], list[str]],
+        self, context: RuleContext, gpus: GpuIndex, of_gpu: Handler, nics: NetworkDevices
     ) -> None:
-        self.cluster = cluster
-        self.suspicions = suspicions
+        super().__init__(context)
         self._gpus = gpus
+        self._of_gpu = of_gpu
         self._nics = nics
         self._corrected = CorrectedErrors()
         #: node -> port -> the first and the last bus below it.
         self._buses: dict[str, dict[str, tuple[int, int]]] = {}
         self._count = 0
 
-    def learn(self, signal: Signal, payload: PciePayload) -> None:
+    def reads(self) -> Mapping[str, Handler]:
+        return {"pcie": self._pcie}
+
+    def _pcie(self, signal: Signal, payload: PciePayload, now: float) -> None:
+        """Pass a report of the PCIe bus to the rule for the device that it concerns."""
+        if payload.bus_first is not None:
+            self._learn(signal, payload)
+            return
+        if payload.driver in NO_PART:
+            return
+        if payload.driver in DISK_DRIVERS:
+            self._error(signal, payload, now)
+            return
+        is_known_gpu = self._gpus.has_address(signal.node, str(signal.pci))
+        if payload.driver == PORT_DRIVER and signal.node is not None and not is_known_gpu:
+            below = self._below(signal.node, str(signal.pci))
+            if len(below) != 1:
+                self._error(signal, payload, now)
+                return
+            signal = structs.replace(signal, pci=below[0])
+        is_gpu = signal.gpu is not None or signal.uuid is not None or signal.pci is None
+        is_gpu = is_gpu or payload.driver == "nvidia"
+        if is_gpu or self._gpus.has_address(signal.node, str(signal.pci)):
+            self._of_gpu(signal, payload, now)
+        elif payload.driver != BUS or self._nics.knows(signal):
+            self._nics.pcie(signal, payload, now)
+        elif payload.aer == "link_down":  # a device without a driver is gone
+            self._error(signal, payload, now)
+
+    def _learn(self, signal: Signal, payload: PciePayload) -> None:
         """Note which buses are below a port."""
         node, port = signal.node, signal.pci
         if node is None or port is None or payload.bus_first is None:
@@ -99,26 +139,26 @@ class PciePortRule:
             self._count += 1
             known[port] = (payload.bus_first, payload.bus_last or payload.bus_first)
 
-    def below(self, node: str, port: str) -> list[str]:
+    def _below(self, node: str, port: str) -> list[str]:
         """Return the addresses of the known GPUs and network devices below a port."""
         first, last = self._buses.get(node, {}).get(port, (1, 0))
         if first > last:
             return []
         domain = int(port.partition(":")[0], 16)
         found = []
-        for address in (*self._gpus.addresses(node), *self._nics(node)):
+        for address in (*self._gpus.addresses(node), *self._nics.addresses(node)):
             parts = address.split(":")
             if int(parts[0], 16) == domain and first <= int(parts[1], 16) <= last:
                 found.append(address)
         return found
 
-    def error(self, signal: Signal, payload: PciePayload, now: float) -> None:
+    def _error(self, signal: Signal, payload: PciePayload, now: float) -> None:
         """Handle an error of a port below which there is no single known GPU."""
         node, port = signal.node, str(signal.pci)
         if node is None or node not in self.cluster.row:
             self.cluster.count("PCIe port of an unknown node")
             return
-        below = self.below(node, port)
+        below = self._below(node, port)
         what = f"the PCIe port {port} of {node}"
         what += f", above {', '.join(below)}," if below else ""
         match payload.aer:

@@ -5,8 +5,10 @@ together their common cause is looked for first; only what has none is a port's 
 port alone moves no job while its job steps on.
 """
 
+from collections.abc import Mapping
 from typing import Final
 
+from detectors.core.rules.base import ExitCause, ExitLead, Handler, Rule, RuleContext
 from detectors.core.rules.nic_events import NicEvents
 from detectors.core.rules.port_counters import PortCounters
 from detectors.core.rules.port_flapping import FLAP_WINDOW, SAME_FLAP_SECONDS, flapped
@@ -22,8 +24,7 @@ from detectors.core.rules.shared_ports import (
     Locate,
     SharedPorts,
 )
-from detectors.core.state import ClusterState, JobState
-from detectors.core.suspicions import SuspicionTable
+from detectors.core.state import JobState
 from outrider.incidents import confirmation
 from outrider.signals import (
     PRINTED,
@@ -101,31 +102,39 @@ class SwitchEnds:
             self._table.suspicions.retract_subject("link.flapping", subject, now, "it is up again")
 
 
-class PortLinkRule:
+class PortLinkRule(Rule):
     """Detects faults of network ports, for one witness.
 
     Args:
-        cluster, suspicions: state of the cluster, and the suspicions of the witness.
         locate: failing and working parts -> common causes (the graph's answer).
     """
 
-    def __init__(self, cluster: ClusterState, suspicions: SuspicionTable, locate: Locate) -> None:
-        self.cluster, self.suspicions = cluster, suspicions
-        self.shared = SharedPorts(cluster, suspicions, locate)
-        self.table = PortTable(cluster, suspicions)
+    explains_stalls = ("link", "kernel")
+
+    def __init__(self, context: RuleContext, locate: Locate) -> None:
+        super().__init__(context)
+        self.shared = SharedPorts(self.cluster, self.suspicions, locate)
+        self.table = PortTable(self.cluster, self.suspicions)
         self.counters = PortCounters(self.table)
         self._events = NicEvents(self.table)
         self._switches = SwitchEnds(self.table)
         #: node -> time of its first kernel message after a boot.
         self._booted: dict[str, float] = {}
-        #: Nodes all of whose ports are down, for the rule about silent nodes: (node, text).
-        self.dark_nodes: list[tuple[str, str]] = []
-        self._due: float = float("inf")
+        #: When the ports that are down are judged next.
+        self._ports_due = float("inf")
         self._stalled: dict[str, float] = {}
 
     # --- what comes in ---
 
-    def link(self, signal: Signal, payload: LinkPayload, now: float) -> None:
+    def reads(self) -> Mapping[str, Handler]:
+        return {
+            "link": self._link,
+            "port_counters": self.counters.read,
+            "kernel": self._kernel,
+            "collective_error": self._peer_error,
+        }
+
+    def _link(self, signal: Signal, payload: LinkPayload, now: float) -> None:
         """Handle a port that went up or down, at the node's end or at the switch's."""
         state = (payload.state or str(signal.value)).lower()
         if signal.switch is not None and signal.nic is None:
@@ -157,21 +166,21 @@ class PortLinkRule:
         elif rate is not None:
             self.table.restore(port, now, "full speed again", "slow")
 
-    def booted(self, node: str, now: float) -> None:
-        """Handle the first line of a node's kernel: its ports are not up yet."""
-        self._booted[node] = now
-
     def _comes_up(self, port: Port, signal: Signal, now: float) -> bool:
         """Whether the kernel reports a port that was not up yet since its boot."""
         booted = self._booted.get(port.node, float("-inf"))
         return signal.source in _KERNEL and now - booted <= BOOT_SECONDS and port.up_t < booted
 
-    def kernel(self, signal: Signal, payload: KernelPayload, now: float) -> None:
-        """Handle what the kernel log reports of a network device besides its link."""
+    def _kernel(self, signal: Signal, payload: KernelPayload, now: float) -> None:
+        """Handle a boot, and what the kernel log reports of a network device besides its link."""
+        event = payload.event or ""
+        if event == "boot" and signal.node in self.cluster.row:
+            self._booted[str(signal.node)] = now  # its ports are not up yet
+        if not event.startswith("nic_"):
+            return
         port = self.table.find(signal, payload.interface)
         if port is None:
             return
-        event = str(payload.event)
         if event != "nic_broken":
             self._events.event(event, port, signal, payload, now)
             return
@@ -182,6 +191,10 @@ class PortLinkRule:
             port.down_since = now
         self._check_at(now + SETTLE_SECONDS)
 
+    def addresses(self, node: str) -> list[str]:
+        """Return the PCI addresses of a node's network devices that are known."""
+        return self.table.addresses(node)
+
     def knows(self, signal: Signal) -> bool:
         """Whether a signal's address is that of a known network device."""
         return signal.node is not None and self.table.has_address(signal.node, str(signal.pci))
@@ -191,22 +204,19 @@ class PortLinkRule:
         if (port := self.table.find(signal, payload.interface)) is not None:
             self._events.pcie(port, signal, payload, now)
 
-    def peer_error(
-        self,
-        signal: Signal,
-        payload: CollectiveErrorPayload,
-        reporter: str | None,
-        peer: str | None,
-        now: float,
-    ) -> bool:
-        """Handle a rank that lost its peer; return whether a port that is down explains it."""
+    def _peer_error(self, signal: Signal, payload: CollectiveErrorPayload, now: float) -> None:
+        """Handle a rank that lost its peer: it is evidence against ports that are down."""
+        if payload.recovered:
+            return
+        reporter = self.cluster.node_of(signal)
+        peer = self.cluster.failed_peer(signal, payload)
         device = payload.device
         text = signal.text or f"rank {signal.rank} lost its peer on {peer} over {device}"
         piece = confirmation(
             now, "collective_error", Subject(job=signal.job, rank=signal.rank), text
         )
         if self.shared.explains(reporter, peer, device, piece, now):
-            return True
+            return
         found = False
         for port in self.table.ports.values():
             dark = port.down_since is not None or now - port.up_t <= PEER_ERROR_SECONDS
@@ -230,7 +240,6 @@ class PortLinkRule:
                     self._not_recovered(port, now)
         if found:
             self._check_at(now)
-        return found
 
     def job_stalled(self, job: str, now: float, text: str) -> None:
         """Handle a job that makes no progress: it is evidence against its ports that are down."""
@@ -266,27 +275,26 @@ class PortLinkRule:
             lasts=FLAP_WINDOW,
         )
 
-    def undecided(self, state: JobState, node: str, now: float) -> float | None:
-        """Return until when a port that the job needs may still turn out to flap only.
+    def exit_lead(self, state: JobState, rank: int, now: float) -> ExitLead | None:
+        """Return a lead if a port that the rank needs is down.
 
-        Returns None if there is no such port.
+        Until it has been down for long enough to show a common cause, it may only flap.
         """
-        young = [
-            since + SETTLE_SECONDS
-            for _, since in self._dark(state, node, now)
-            if since + SETTLE_SECONDS > now
-        ]
-        return max(young, default=None)
+        times = [since for _, since in self._dark(state, state.slots[rank][0], now)]
+        if not times:
+            return None
+        settled = max(times) + SETTLE_SECONDS
+        return ExitLead(
+            is_suspected=now - min(times) >= SETTLE_SECONDS,
+            open_until=settled if settled > now else None,
+        )
 
-    def has_dark(self, state: JobState, node: str, now: float) -> bool:
-        """Whether a port that the job needs is down, and for long enough to show a common cause."""
-        return any(now - since >= SETTLE_SECONDS for _, since in self._dark(state, node, now))
+    def explain_exit(self, state: JobState, rank: int, text: str, now: float) -> ExitCause:
+        """Return whether a port that is down on the rank's node explains its exit.
 
-    def exit(self, state: JobState, rank: int, node: str, text: str, now: float) -> bool:
-        """Handle the end of a rank; return whether a port that is down on its node explains it.
-
-        The end is then the second layer of evidence against the port.
+        The exit is then the second layer of evidence against the port.
         """
+        node = state.slots[rank][0]
         ports = [
             port for port, _ in self._dark(state, node, now) if port.suspected not in OF_SHARED
         ]
@@ -317,9 +325,9 @@ class PortLinkRule:
         """Judge all ports that are down, and counters that waited for others."""
         if now >= self.counters.due:
             self.counters.advance(now)
-        if now < self._due:
+        if now < self._ports_due:
             return
-        self._due = float("inf")
+        self._ports_due = float("inf")
         dark = [port for port in self.table.ports.values() if port.down_since is not None]
         if not dark:
             return
@@ -328,20 +336,23 @@ class PortLinkRule:
         for port in dark:
             if port.suspected not in OF_SHARED:
                 by_node.setdefault(port.node, []).append(port)
+        cut_off = []
         for node, ports in sorted(by_node.items()):
             nics = self.cluster.node[node].nics
             if len(nics) >= 2 and len(ports) >= len(nics):
-                self.dark_nodes.append((node, f"all {len(ports)} network ports of {node} are dark"))
+                cut_off.append((node, f"all {len(ports)} network ports of {node} are dark"))
             if len(ports) >= 2 and 2 * len(ports) >= len(nics) and self._is_one_event(ports):
                 self._together(node, ports, now)
             else:
                 for port in ports:
                     self._alone(port, now)
+        for node, text in cut_off:
+            self.rules.node_failed(node, text, now)
 
     def next_due(self) -> float:
         """Return when `advance` has something to do."""
-        counted = self.counters.due
-        return self._due if self._due < counted else counted  # `min` costs three times as much
+        ports, counted = self._ports_due, self.counters.due
+        return ports if ports < counted else counted  # `min` costs three times as much
 
     def _is_one_event(self, ports: list[Port]) -> bool:
         """Whether ports of one node went down together; a long record may hold several events."""
@@ -460,4 +471,4 @@ class PortLinkRule:
         port.evidence.clear()
 
     def _check_at(self, when: float) -> None:
-        self._due = min(self._due, when)
+        self._ports_due = min(self._ports_due, when)

@@ -6,12 +6,13 @@ other ranks, hardware reports, and the length of the silence.
 
 from bisect import bisect_left
 from collections import Counter
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from heapq import heappop, heappush
 
+from detectors.core.common_cause import most_reported
+from detectors.core.rules.base import Handler, LateNode, Rule, RuleContext
 from detectors.core.state import ClusterState, JobState
-from detectors.core.suspicions import SuspicionTable
 from detectors.core.window import NEVER, Arrivals
 from outrider.config.policy import Policy
 from outrider.incidents import (
@@ -25,7 +26,16 @@ from outrider.incidents import (
     spread,
     vote_key,
 )
-from outrider.signals import KINDS, PowerPayload, ProbePayload, Signal, Subject
+from outrider.signals import (
+    KINDS,
+    CollectiveErrorPayload,
+    Payload,
+    PowerPayload,
+    ProbePayload,
+    Signal,
+    StepPayload,
+    Subject,
+)
 
 #: Probers whose answers must agree, if so many answered.
 PROBES_AGREEING = 2
@@ -368,44 +378,56 @@ UNSEEN_SECONDS = 1.0
 PEER_ERRORS_MAX = 16
 
 
-class SilenceRule:
+class SilenceRule(Rule):
     """Detects lost, hung and unreachable nodes, for one witness.
 
     Args:
-        cluster, arrivals, suspicions: state of the cluster, heartbeats, suspicions of the witness.
-        policy: time-outs.
+        arrivals: the heartbeats of all nodes.
+        request: sends a request for probes of a node, or for copies of a job's state.
     """
 
     def __init__(
-        self, cluster: ClusterState, arrivals: Arrivals, suspicions: SuspicionTable, policy: Policy
+        self,
+        context: RuleContext,
+        arrivals: Arrivals,
+        request: Callable[[ProbeRequest | CopyRequest], None],
     ) -> None:
-        self.cluster = cluster
+        super().__init__(context)
         self.arrivals = arrivals
-        self.suspicions = suspicions
-        self.policy = policy
-        self.probing = Probing(cluster, arrivals, policy)
+        self._request = request
+        self.probing = Probing(self.cluster, arrivals, self.policy)
         self.cases: dict[str, Case] = {}
         #: node -> transport errors of its peers: (when, node of the peer, text).
         self.peer_errors: dict[str, list[tuple[float, str, str]]] = {}
         #: node -> hardware report that it is lost, not only frozen: (when, text).
         self.hardware: dict[str, tuple[float, str]] = {}
-        self.requests: list[ProbeRequest | CopyRequest] = []
         #: Returns why a verdict on a single node must wait, for example for the rest of its rack.
         self.holds: Callable[[Case, float], str | None] = lambda case, now: None
         #: (time of the next check, node); outdated entries are skipped.
-        self._due: list[tuple[float, str]] = []
+        self._checks: list[tuple[float, str]] = []
 
     # --- what comes in ---
 
-    def open(self, row: int, incarnation: str, seq: float, now: float) -> None:
-        """Handle a node that has become late."""
+    def reads(self) -> Mapping[str, Handler]:
+        return {
+            "probe": self._probe,
+            "power": self._power,
+            "collective_error": self._peer_error,
+            "maintenance": self._maintenance,
+        }
+
+    def nodes_late(self, nodes: Sequence[LateNode], now: float) -> None:
+        for late in nodes:
+            self._open(late.row, late.boot, late.seq, now)
+
+    def _open(self, row: int, incarnation: str, seq: float, now: float) -> None:
         node = self.cluster.nodes[row]
         since = self.arrivals.last[row]
         case = self.cases[node] = Case(
             node, row, since, now, incarnation, seq, next_probe=now, base=since
         )
         for state in self.cluster.jobs_on(node):
-            self.requests.append(
+            self._request(
                 CopyRequest(
                     decision_id=short_hash(
                         "copy", state.name, state.attempt, node, incarnation, seq
@@ -416,7 +438,7 @@ class SilenceRule:
             )
         self.judge(case, now)
 
-    def heard(self, node: str, now: float) -> None:
+    def node_returned(self, node: str, now: float) -> None:
         """Handle a heartbeat: retract what the node was suspected of."""
         case = self.cases.pop(node, None)
         if case is not None:
@@ -425,42 +447,63 @@ class SilenceRule:
             )
             self._retract(case, now, f"{node} sends heartbeats again", (evidence,))
 
-    def probe(self, signal: Signal, payload: ProbePayload, now: float) -> None:
+    def _maintenance(self, signal: Signal, payload: Payload, now: float) -> None:
+        """Close the case of a node whose maintenance begins."""
+        if signal.value == "on" and signal.node is not None:
+            self.node_returned(signal.node, now)
+
+    def _probe(self, signal: Signal, payload: ProbePayload, now: float) -> None:
         """Handle the answer to a probe."""
         case = self.cases.get(signal.node or "")
         if case is not None and payload.answer is not None:
             case.probes[payload.by] = (payload.answer, now)
             self.judge(case, now)
 
-    def power(self, signal: Signal, payload: PowerPayload, now: float) -> None:
+    def _power(self, signal: Signal, payload: PowerPayload, now: float) -> None:
         """Handle the answer of a source outside a silent node. Only "off" proves anything."""
         if signal.value == "off" and signal.node in self.cases:
-            self.add_hardware_evidence(
+            self.node_failed(
                 signal.node, f"its power is off ({signal.source or 'reported from outside'})", now
             )
 
-    def add_peer_error(self, node: str, reporter: str, text: str, now: float) -> None:
-        """Add a transport error that another node had with `node`."""
+    def _peer_error(self, signal: Signal, payload: CollectiveErrorPayload, now: float) -> None:
+        """Add a transport error that a rank had with another node."""
+        node = None if payload.recovered else self.cluster.failed_peer(signal, payload)
+        reporter = self.cluster.node_of(signal)
+        if node is None or node == reporter:
+            return
+        text = signal.text or f"rank {signal.rank} lost its peer on {node} ({payload.code})"
         peer_errors = self.peer_errors.setdefault(node, [])
-        peer_errors.append((now, reporter, text))
+        peer_errors.append((now, reporter or f"rank {signal.rank}", text))
         del peer_errors[:-PEER_ERRORS_MAX]
         if (case := self.cases.get(node)) is not None:
             self.judge(case, now)
 
-    def add_hardware_evidence(self, node: str, text: str, now: float) -> None:
+    def node_failed(self, node: str, text: str, now: float) -> None:
         """Add a report that the node is lost: a panic, a fatal code, or all ports down."""
         self.hardware[node] = (now, text)
         if (case := self.cases.get(node)) is not None:
             self.judge(case, now)
 
-    def job_progressed(self, nodes: Iterable[str], now: float) -> None:
+    def step_reported(
+        self, state: JobState, signal: Signal, payload: StepPayload, now: float
+    ) -> None:
+        if self.cases and (state.newest or signal.node in self.cases):
+            self._job_progressed(state, now)
+
+    def phase_reported(self, state: JobState, now: float) -> None:
+        self._job_progressed(state, now)
+
+    def _job_progressed(self, state: JobState, now: float) -> None:
         """Judge the silent nodes of a job again after it made progress."""
-        if self.cases:
-            for node in nodes:
-                if (case := self.cases.get(node)) is not None and (
-                    not case.is_alive or now >= case.judged_t + JUDGE_AGAIN_SECONDS
-                ):
-                    self.judge(case, now)
+        for node, case in self.cases.items():
+            if node in state.node_ranks and (
+                not case.is_alive or now >= case.judged_t + JUDGE_AGAIN_SECONDS
+            ):
+                self.judge(case, now)
+
+    def witness_stalled(self, seconds: float, now: float) -> None:
+        self.shift(seconds, now)
 
     def shift(self, seconds: float, now: float) -> None:
         """Shorten all silences by `seconds` in which this witness could not receive heartbeats."""
@@ -469,20 +512,21 @@ class SilenceRule:
 
     # --- time ---
 
-    def advance(self, now: float) -> bool:
-        """Judge the nodes whose time has come; return whether one reached its hard limit."""
+    def advance(self, now: float) -> None:
+        """Judge the nodes whose time has come."""
         limit = False
-        while self._due and self._due[0][0] <= now:
-            due, node = heappop(self._due)
+        while self._checks and self._checks[0][0] <= now:
+            due, node = heappop(self._checks)
             case = self.cases.get(node)
             if case is not None and case.due == due:
                 limit = limit or now >= case.since + self.policy.hard_limit_seconds
                 self.judge(case, now)
-        return limit
+        if limit:
+            self.rules.silence_past_limit(now)
 
     def next_due(self) -> float:
         """Return when `advance` has something to do; infinity if never."""
-        return self._due[0][0] if self._due else float("inf")
+        return self._checks[0][0] if self._checks else float("inf")
 
     def _set_due(self, case: Case, now: float) -> None:
         """Schedule the next time at which the verdict may change without a signal."""
@@ -501,7 +545,7 @@ class SilenceRule:
         due = min(limit for limit in limits if limit > now)
         if due != case.due:
             case.due = due
-            heappush(self._due, (due, case.node))
+            heappush(self._checks, (due, case.node))
 
     def _proof_seconds(self, state: JobState) -> float:
         """Return how long after its last progress a job proves that its nodes work."""
@@ -527,7 +571,7 @@ class SilenceRule:
         """Judge a silent node by all that is known of it, and update the suspicion."""
         case.judged_t = now
         if (request := self.probing.ask(case, now)) is not None:
-            self.requests.append(request)
+            self._request(request)
         self._set_due(case, now)
         found = classify(self._facts(case, now))
         case.is_lost = found.sure and found.fault == "node.lost"
@@ -657,6 +701,20 @@ class SilenceRule:
                     reason,
                     evidence,
                 )
+
+    def is_in_doubt(self, state: JobState) -> bool:
+        """Return whether a node of a job is silent."""
+        return any(node in state.node_ranks for node in self.cases)
+
+    def most_lost_peer(self, state: JobState, seconds: float, now: float) -> str | None:
+        """Return the node that most transport errors of a job in the last `seconds` involve."""
+        peer_errors = [
+            (reporter, node)
+            for node, errors in sorted(self.peer_errors.items())
+            for when, reporter, _ in errors
+            if node in state.node_ranks and now - when <= seconds
+        ]
+        return most_reported(peer_errors)
 
     def age(self, node: str, now: float) -> float | None:
         """Return the seconds for which a node has been silent, or None if it is not suspected."""

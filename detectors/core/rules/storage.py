@@ -5,12 +5,13 @@ is what they share; for all it is the server.
 """
 
 import re
+from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Final
 
+from detectors.core.rules.base import Handler, Rule, RuleContext
 from detectors.core.rules.shared_ports import Locate
-from detectors.core.state import ClusterState
-from detectors.core.suspicions import Suspicion, SuspicionTable
+from detectors.core.suspicions import Suspicion
 from detectors.core.table_shares import TableReserve
 from outrider.incidents import Evidence, VoteDetails, confirmation, vote_key
 from outrider.signals import Signal, StoragePayload, Subject
@@ -54,17 +55,17 @@ class _Disk:
     lost: bool = False
 
 
-class StorageRule:
+class StorageRule(Rule):
     """Detects storage that hangs, is full or fails, for one witness.
 
     Args:
-        cluster, suspicions: state of the cluster, and the suspicions of the witness.
         locate: failing and working parts -> common causes (the graph's answer).
     """
 
-    def __init__(self, cluster: ClusterState, suspicions: SuspicionTable, locate: Locate) -> None:
-        self.cluster = cluster
-        self.suspicions = suspicions
+    explains_stalls = ("storage", "kernel")
+
+    def __init__(self, context: RuleContext, locate: Locate) -> None:
+        super().__init__(context)
         self.locate = locate
         #: (server or mount) -> nodes whose operations hang there; and nodes that were served
         #: lately.
@@ -77,7 +78,10 @@ class StorageRule:
         self._disk_reserve = TableReserve(MOUNTS_MAX)
         self._mount_reserve = TableReserve(MOUNTS_MAX)
 
-    def storage(self, signal: Signal, payload: StoragePayload, now: float) -> None:
+    def reads(self) -> Mapping[str, Handler]:
+        return {"storage": self._storage}
+
+    def _storage(self, signal: Signal, payload: StoragePayload, now: float) -> None:
         """Handle the outcome of one operation on a mount, or a report about a disk or a server."""
         node = signal.node
         if node not in self.cluster.row:

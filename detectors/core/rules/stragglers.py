@@ -55,31 +55,35 @@ class _Pace:
     suspected: dict[str, Subject] = field(default_factory=dict)
 
 
+#: A rank that holds up its job: node, GPU, text. The GPU is None if the ranks of a node take turns.
+SlowRank = tuple[str, int | None, str]
+
+
 class StragglerRule:
     """Judge the pace of jobs for one witness."""
 
     def __init__(self, cluster: ClusterState, suspicions: SuspicionTable) -> None:
         self.cluster, self.suspicions = cluster, suspicions
         self._paces: dict[str, _Pace] = {}
-        #: Persistent slow ranks, for the rule that knows the GPUs: (node, gpu, text). The GPU is
-        #: None if the ranks of a node take turns.
-        self.slow_slots: list[tuple[str, int | None, str]] = []
 
     def start_over(self, state: JobState) -> None:
         """Forget the pace of a job whose steps count from 0 again; its suspicions end as usual."""
         if (pace := self._paces.get(state.name)) is not None:
             self._paces[state.name] = _Pace(pace.incarnation, suspected=pace.suspected)
 
-    def step(self, state: JobState, signal: Signal, payload: StepPayload, now: float) -> None:
-        """Judge a finished step of one rank, or of the whole job."""
+    def step(
+        self, state: JobState, signal: Signal, payload: StepPayload, now: float
+    ) -> tuple[SlowRank, ...]:
+        """Judge a finished step of one rank, or of the whole job; return persistent slow ranks."""
+        slow: tuple[SlowRank, ...] = ()
         pace = self._paces.get(state.name)
         if pace is None or pace.incarnation != state.incarnation:
             pace = self._paces[state.name] = _Pace(state.incarnation)
         step = signal.value
         if step != pace.step:
             if not isinstance(step, NUMBER) or step < pace.step:
-                return
-            self._close(state, pace, now)
+                return slow
+            slow = self._close(state, pace, now)
             pace.step = int(step)
             pace.seconds = 0.0
             if pace.compute or pace.wait or pace.data:
@@ -89,7 +93,7 @@ class StragglerRule:
             pace.seconds = seconds
         rank = signal.rank
         if rank is None:
-            return
+            return slow
         if (value := payload.compute_s) is not None:
             pace.compute[rank] = value
         if (value := payload.wait_s) is not None:
@@ -97,24 +101,27 @@ class StragglerRule:
         if (value := payload.data_s) is not None:
             pace.data[rank] = value
         if len(pace.compute) == state.size and pace.compute:
-            self._close(state, pace, now)
+            slow += self._close(state, pace, now)
             pace.compute, pace.wait, pace.data, pace.seconds = {}, {}, {}, 0.0
+        return slow
 
     # --- one step is complete ---
 
-    def _close(self, state: JobState, pace: _Pace, now: float) -> None:
+    def _close(self, state: JobState, pace: _Pace, now: float) -> tuple[SlowRank, ...]:
+        slow: tuple[SlowRank, ...] = ()
         if pace.step < 0 or (not pace.compute and not pace.wait and not pace.seconds):
-            return
+            return slow
         if len(pace.compute) >= 3 or len(pace.wait) >= 3:
             pace.slow.append(_slow_rank(pace.compute, pace.wait, pace.seconds))
-            self._rank(state, pace, now)
+            slow = self._rank(state, pace, now)
         if len(pace.data) >= 3:
             pace.starved.append(_starved_rank(pace.data, pace.seconds))
             self._loader(state, pace, now)
         if pace.seconds:
             self._series(state, pace, now)
+        return slow
 
-    def _rank(self, state: JobState, pace: _Pace, now: float) -> None:
+    def _rank(self, state: JobState, pace: _Pace, now: float) -> tuple[SlowRank, ...]:
         rank = _persistent(pace.slow)
         nodes = deque(
             (state.slots[one][0] if one is not None else None for one in pace.slow), maxlen=WINDOW
@@ -127,7 +134,7 @@ class StragglerRule:
                 and pace.slow.count(None) >= PERSISTENT
             ):
                 self._release(state, pace, "job.straggler", now, "all ranks are equally fast again")
-            return
+            return ()
         if rank is None or node is None:
             # The node is always the slow one, by whichever of its ranks: what its ranks share is
             # slow.
@@ -136,7 +143,6 @@ class StragglerRule:
                 f"a rank of {node} is the slow one in {nodes.count(node)} of {len(nodes)} steps, "
                 "not always the same"
             )
-            self.slow_slots.append((node, None, text))
             self._suspect(
                 state,
                 pace,
@@ -147,7 +153,7 @@ class StragglerRule:
                 "node",
                 "node",
             )
-            return
+            return ((node, None, text),)
         excess = (
             pace.compute.get(rank, 0.0) / max(median(pace.compute.values()), 1e-9)
             if pace.compute
@@ -162,8 +168,8 @@ class StragglerRule:
         mates = [one for one in state.node_ranks[node] if one != rank]
         culprit = "gpu" if mates and gpu >= 0 else "node"
         subject = Subject(job=state.name, node=node, gpu=gpu, rank=rank)
-        self.slow_slots.append((node, gpu, text))
         self._suspect(state, pace, "job.straggler", subject, now, text, "persistent", culprit)
+        return ((node, gpu, text),)
 
     def _loader(self, state: JobState, pace: _Pace, now: float) -> None:
         rank = _persistent(pace.starved)

@@ -16,8 +16,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from itertools import pairwise
 
-from detectors.core.state import ClusterState
-from detectors.core.suspicions import SuspicionTable
+from detectors.core.rules.base import Rule, RuleContext
 from outrider.incidents import confirmation
 from outrider.signals import Subject
 
@@ -59,44 +58,41 @@ class _Record:
     ends: float | None = None
 
 
-class UnstableNodeRule:
+class UnstableNodeRule(Rule):
     """Detects unstable nodes, for one witness. Times are seconds on its clock.
 
     Args:
-        cluster, suspicions: state of the cluster, and the suspicions of the witness.
-        silent: returns whether a node is silent now.
+        silent_for: (node, now) -> seconds for which a node has been silent; None if it is not.
+        is_alone: returns whether no common cause explains the silence of a node.
     """
 
     def __init__(
-        self, cluster: ClusterState, suspicions: SuspicionTable, silent: Callable[[str], bool]
+        self,
+        context: RuleContext,
+        silent_for: Callable[[str, float], float | None],
+        is_alone: Callable[[str], bool],
     ) -> None:
-        self.cluster, self.suspicions, self._silent = cluster, suspicions, silent
+        super().__init__(context)
+        self._silent_for = silent_for
+        self._is_alone = is_alone
         self._records: dict[str, _Record] = {}
         #: Ends of silences that may still turn out to have a common cause: (when, node, seconds),
         #: oldest first.
         self._fresh: deque[tuple[float, str, float]] = deque()
         self._recent: deque[tuple[float, str]] = deque()
-        self._due = float("inf")
 
-    def returned(self, node: str, silent: float, now: float, *, alone: bool) -> None:
-        """Handle a node that sends heartbeats again after `silent` seconds.
-
-        Args:
-            alone: no common cause explained the silence.
-        """
+    def node_returned(self, node: str, now: float) -> None:
+        """Note the end of a silence, unless this witness has just been stalled itself."""
+        silent = self._silent_for(node, now)
+        if silent is None or self.suspicions.abstaining:
+            return
         self._recent.append((now, node))
-        if alone:
+        if self._is_alone(node):
             self._fresh.append((now, node, silent))
-        self._due = min(self._due, now + TOGETHER_SECONDS)
-
-    def next_due(self) -> float:
-        """Return when `advance` has something to do."""
-        return self._due
+        self.wake_at(now + TOGETHER_SECONDS)
 
     def advance(self, now: float) -> None:
         """Count silences without a common cause; retract nodes that are stable again."""
-        if now < self._due:
-            return
         recent = list(self._recent) if self._fresh else []
         while self._fresh and self._fresh[0][0] + TOGETHER_SECONDS <= now:
             when, node, silent = self._fresh.popleft()
@@ -115,7 +111,7 @@ class UnstableNodeRule:
         for node, record in list(self._records.items()):
             if record.ends is None or now < record.ends:
                 continue
-            if node in waiting or self._silent(node):
+            if node in waiting or self._silent_for(node, now) is not None:
                 record.ends = now + TOGETHER_SECONDS
             else:
                 record.ends, record.notified = None, False
@@ -126,10 +122,9 @@ class UnstableNodeRule:
                     "it has been heard without a gap since",
                 )
         ends = [record.ends for record in self._records.values() if record.ends is not None]
-        self._due = min(
-            [*ends, *(when + TOGETHER_SECONDS for when, _, _ in list(self._fresh)[:1])],
-            default=float("inf"),
-        )
+        self.wake_at(min(ends, default=float("inf")))
+        if self._fresh:
+            self.wake_at(self._fresh[0][0] + TOGETHER_SECONDS)
 
     def _count(self, node: str, when: float, silent: float, now: float) -> None:
         record = self._records.pop(node, None) or _Record(t=when)

@@ -13,12 +13,14 @@ from itertools import pairwise
 from statistics import median
 from typing import Final, cast
 
+from detectors.core.rules.base import RuleContext
 from detectors.core.rules.steps import StepRules
 from detectors.core.state import ClusterState
 from detectors.core.suspicions import SuspicionTable
 from detectors.inspect.context import Context
 from detectors.inspect.findings import EvidenceLine, Finding, finding
 from outrider.catalogue import FAULTS, RESPONSES, Culprit, Response
+from outrider.config.policy import Policy
 from outrider.fleet import Fleet, Job
 from outrider.incidents import Verdict, Vote
 from outrider.parsers.train_log_rule import Record
@@ -137,7 +139,7 @@ class StepLines:
         self._size = len(seats)
         self._cluster = ClusterState(Fleet(jobs=(job,)))
         self._suspicions = SuspicionTable(_WITNESS, math.inf, hindsight=True)
-        self._rules = StepRules(self._cluster, self._suspicions)
+        self._rules = StepRules(RuleContext(self._cluster, self._suspicions, Policy()))
         self._votes: dict[str, Vote] = {}
         self._evidence: dict[float, EvidenceLine] = {}
         # A log's lines may have no time: only their order counts, and silence means nothing.
@@ -193,9 +195,9 @@ class StepLines:
     def judge(self, signal: Signal, payload: StepPayload | SnapshotPayload) -> bool:
         """Apply the rules to a step or a restored snapshot; return whether a suspicion changed."""
         if isinstance(payload, SnapshotPayload):
-            self._rules.resume.snapshot(signal, payload, signal.t)
+            self._rules.snapshot(signal, payload, signal.t)
         elif (state := self._cluster.step(signal, payload, signal.t)) is not None:
-            self._rules.step(state, signal, payload, signal.t)
+            self._rules.step_reported(state, signal, payload, signal.t)
         if not self._suspicions.dirty:
             return False
         self._votes |= {vote.key: vote for vote in self._suspicions.changed(signal.t)}

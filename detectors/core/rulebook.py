@@ -1,0 +1,97 @@
+"""The rules of a witness, what each is built from, and their order.
+
+A new rule is a subclass of `Rule` in `detectors.core.rules`, and one entry in the list below.
+"""
+
+from collections.abc import Callable
+
+from detectors.core.common_cause import Cause, common_causes
+from detectors.core.rule_list import RuleList
+from detectors.core.rules.base import RuleContext
+from detectors.core.rules.domains import DomainRule
+from detectors.core.rules.exits import ExitRule
+from detectors.core.rules.gpu_driver_hangs import GpuDriverRule
+from detectors.core.rules.gpu_health import GpuHealthRule
+from detectors.core.rules.gpu_xids import GpuXidRule
+from detectors.core.rules.hang import HangRule
+from detectors.core.rules.heartbeats import HeartbeatRule
+from detectors.core.rules.host import HostRule
+from detectors.core.rules.job_progress import JobProgressRule
+from detectors.core.rules.lost_witnesses import LostWitnessRule
+from detectors.core.rules.node_reports import NodeReportRule
+from detectors.core.rules.pcie import PciePortRule
+from detectors.core.rules.port_links import PortLinkRule
+from detectors.core.rules.silent_nodes import SilenceRule
+from detectors.core.rules.steps import StepRules
+from detectors.core.rules.storage import StorageRule
+from detectors.core.rules.unstable_nodes import UnstableNodeRule
+from detectors.core.state import GpuIndex
+from detectors.core.topology import topology_of
+from detectors.core.window import Arrivals
+from detectors.core.witness_views import WitnessViews
+from outrider.catalogue.codes import CodeBook
+from outrider.incidents import CopyRequest, ProbeRequest
+
+
+def add_rules(
+    rules: RuleList,
+    context: RuleContext,
+    codes: CodeBook,
+    request: Callable[[ProbeRequest | CopyRequest], None],
+) -> WitnessViews:
+    """Build all rules into `rules`; return what makes the witness's views of their state.
+
+    Args:
+        codes: the catalogue's codes with the site's overrides.
+        request: sends a request for probes or copies.
+    """
+    cluster, policy = context.cluster, context.policy
+    topology = topology_of(cluster.fleet)
+    gpus = GpuIndex(cluster.fleet)
+    arrivals = Arrivals(len(cluster.nodes), policy.heartbeat_timeout, policy.heartbeat_timeout_max)
+
+    def locate(failing: set[tuple[str, ...]], working: set[tuple[str, ...]]) -> list[Cause]:
+        return common_causes(topology, failing, working)
+
+    xids = GpuXidRule(context, gpus, codes)
+    health = GpuHealthRule(context, gpus)
+    driver = GpuDriverRule(context, gpus, health.odd_one)
+    links = PortLinkRule(context, locate)
+    storage = StorageRule(context, locate)
+    host = HostRule(context, storage.blocked_task, driver.blocked_task, xids.has_killed)
+    heartbeats = HeartbeatRule(context, arrivals)
+    silence = SilenceRule(context, arrivals, request)
+    exits = ExitRule(context, silence)
+    hangs = HangRule(context, silence.age, health.odd_of)
+    domains = DomainRule(context, arrivals, silence, locate, topology.above, hangs.is_hung)
+    unstable = UnstableNodeRule(context, silence.age, domains.is_unexplained)
+    views = WitnessViews(context, arrivals, silence, exits, hangs)
+    rules.arrange(
+        # Votes leave in this order. Parts come before jobs, so that a stall or an exit joins the
+        # incident of its cause.
+        [
+            xids,
+            driver,
+            health,
+            links,
+            storage,
+            host,
+            PciePortRule(context, gpus, health.pcie, links),
+            NodeReportRule(context),
+            LostWitnessRule(context),
+            exits,
+            hangs,
+            StepRules(context),
+            heartbeats,
+            unstable,  # before `silence`, which forgets a node that has returned
+            silence,
+            domains,
+            views,
+            JobProgressRule(context),
+        ],
+        # Exits and hangs wait for the verdict on a silent node, so they must know of it.
+        first_in_time=[heartbeats, silence, domains, unstable, links, host, health, xids],
+        # An exit has one cause: reports that name an error come before a part that looks stuck.
+        first_for_exits=[xids, host, links, driver],
+    )
+    return views

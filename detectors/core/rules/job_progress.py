@@ -1,0 +1,64 @@
+"""Apply what jobs report to the cluster's state, and tell the other rules what has changed."""
+
+from collections.abc import Mapping
+
+from detectors.core.rules.base import Handler, Rule, RuleContext
+from outrider.signals import JobPayload, Payload, PhasePayload, Signal, StepPayload
+
+
+class JobProgressRule(Rule):
+    """Turns steps, phases and descriptions of jobs into events. It suspects nothing itself.
+
+    Any signal of a job may begin a new attempt. The rules hear of that with the next step, phase,
+    description or exit.
+    """
+
+    def __init__(self, context: RuleContext) -> None:
+        super().__init__(context)
+        self._restarted: list[str] = []
+        self._submitted_again: list[str] = []
+        self.cluster.watch_attempts(self._attempt_began)
+
+    def reads(self) -> Mapping[str, Handler]:
+        return {
+            "step": self._step,
+            "phase": self._phase,
+            "job": self._job,
+            "process_exit": self._process_exit,
+        }
+
+    def _step(self, signal: Signal, payload: StepPayload, now: float) -> None:
+        state = self.cluster.step(signal, payload, now)
+        if state is None:
+            return
+        if self._restarted:
+            self._announce_attempts(now)
+        if state.newest:
+            self.rules.job_advanced(state, now)
+        self.rules.step_reported(state, signal, payload, now)
+
+    def _phase(self, signal: Signal, payload: PhasePayload, now: float) -> None:
+        if (state := self.cluster.phase(signal, payload, now)) is not None:
+            self.rules.phase_reported(state, now)
+            self._announce_attempts(now)
+
+    def _job(self, signal: Signal, payload: JobPayload, now: float) -> None:
+        if (state := self.cluster.update_job(signal, payload, now)) is not None:
+            self.rules.job_described(state, now)
+            self._announce_attempts(now)
+
+    def _process_exit(self, signal: Signal, payload: Payload, now: float) -> None:
+        self._announce_attempts(now)
+
+    def _attempt_began(self, job: str, is_new_launch: bool) -> None:
+        self._restarted.append(job)
+        if is_new_launch:
+            self._submitted_again.append(job)
+
+    def _announce_attempts(self, now: float) -> None:
+        while self._submitted_again:
+            if (state := self.cluster.jobs.get(self._submitted_again.pop())) is not None:
+                self.rules.job_submitted_again(state, now)
+        while self._restarted:
+            if (state := self.cluster.jobs.get(self._restarted.pop())) is not None:
+                self.rules.new_attempt(state, now)

@@ -1,0 +1,138 @@
+"""What a witness sees of nodes and jobs, sent to the council once a second (`WitnessView`)."""
+
+from math import inf
+
+from detectors.core.engine_memory import EngineMemory, KnownJob
+from detectors.core.job_stops import job_stop
+from detectors.core.rules.base import Rule, RuleContext
+from detectors.core.rules.exits import ExitRule
+from detectors.core.rules.hang import HangRule
+from detectors.core.rules.silent_nodes import SilenceRule
+from detectors.core.state import JobState
+from detectors.core.window import NEVER, Arrivals
+from outrider.incidents import Decision, JobStop, StopKind, Vote, WitnessView
+
+#: Interval of `WitnessView`s: well below `vote_seconds`, and short compared with a probe.
+VIEW_SECONDS = 1.0
+#: Nodes listed in a view; more are only counted (`quiet_count`), and the mass-failure brake is
+#: responsible.
+VIEW_NODES_MAX = 2_000
+
+
+class WitnessViews(Rule):
+    """Makes the views of one witness from the state of its rules. A view follows the votes."""
+
+    def __init__(
+        self,
+        context: RuleContext,
+        arrivals: Arrivals,
+        silence: SilenceRule,
+        exits: ExitRule,
+        hangs: HangRule,
+    ) -> None:
+        super().__init__(context)
+        self._arrivals = arrivals
+        self._silence = silence
+        self._exits = exits
+        self._hangs = hangs
+        self._due = inf if self.suspicions.hindsight else NEVER
+        #: Jobs that the last view had as stopped.
+        self._stops: dict[str, JobStop] = {}
+
+    def job_advanced(self, state: JobState, now: float) -> None:
+        """Send a view at once after the first step of a new attempt: the council waits for it."""
+        if state.steps_seen == 1 and state.attempt > 1 and self._due < inf:
+            self.wake_at(now)
+
+    def on_time(self, decisions: list[Decision], now: float) -> list[WitnessView]:
+        """Return the regular view if it is due, or else the one that goes with `decisions`."""
+        if now < self._due:
+            return self.along_with(decisions, now)
+        self._due = now + VIEW_SECONDS
+        return [self._view(now)]
+
+    def along_with(self, decisions: list[Decision], now: float) -> list[WitnessView]:
+        """Return a view if one must go with these decisions."""
+        return [self._view(now)] if decisions and self._has_new_stop(decisions, now) else []
+
+    def _stop_of(self, state: JobState, now: float) -> JobStop | None:
+        hangs = state.name in self._hangs.suspected
+        return job_stop(state, hangs=hangs, policy=self.policy, now=now)
+
+    def _has_new_stop(self, decisions: list[Decision], now: float) -> bool:
+        """Return whether votes are on a job that has just stopped.
+
+        A view goes with them then, so that the first page can say that the job stands.
+        """
+        names = {one.subject.job for one in decisions if isinstance(one, Vote)} - self._stops.keys()
+        return self._due < inf and any(
+            not state.over
+            and not self._exits.is_undecided(state)
+            and self._stop_of(state, now) is not None
+            for name in names
+            if (state := self.cluster.jobs.get(name or "")) is not None
+        )
+
+    def _view(self, now: float) -> WitnessView:
+        moving = []
+        self._stops = {}
+        for state in self.cluster.jobs.values():
+            if state.over or self._exits.is_undecided(state):
+                continue
+            if (stop := self._stop_of(state, now)) is not None:
+                self._stops[state.name] = stop
+            elif state.progress_t > NEVER and not self._hangs.is_hung(state, now):
+                moving.append(state.name)
+        since = now - self.policy.heartbeat_timeout / 2
+        quiet, unheard = self._arrivals.quiet(since), self._arrivals.unheard(since)
+        return WitnessView(
+            witness=self.suspicions.witness,
+            t=now,
+            expires_seconds=self.policy.vote_seconds,
+            quiet=tuple(self.cluster.nodes[row] for row in quiet[:VIEW_NODES_MAX]),
+            quiet_count=len(quiet),
+            unheard=tuple(self.cluster.nodes[row] for row in unheard[:VIEW_NODES_MAX]),
+            unheard_count=len(unheard),
+            late_count=len(self._silence.cases),
+            known=self._arrivals.judged.count(1),
+            abstains=self.suspicions.abstaining,
+            jobs={
+                state.name: (state.attempt, state.step)
+                for state in self.cluster.jobs.values()
+                if state.stepping
+            },
+            moving=tuple(moving),
+            stops=self._stops,
+        )
+
+    # --- restarts of the witness ---
+
+    def remember(self, memory: EngineMemory) -> None:
+        """Add the jobs that have reported progress, or have stopped."""
+        for state in self.cluster.jobs.values():
+            if (state.reported and not state.ended) or (
+                state.name in self._stops and not state.over
+            ):
+                memory.jobs[state.name] = KnownJob(
+                    attempt=state.attempt,
+                    launch=state.launch,
+                    phase=state.phase,
+                    step=state.step,
+                    step_seconds=state.steps.value,
+                    stop=self._known_stop(state),
+                )
+
+    def _known_stop(self, state: JobState) -> StopKind | None:
+        stop = self._stops.get(state.name)
+        if stop is None or stop.kind == "quiet" or stop.incarnation != state.incarnation:
+            return None
+        return stop.kind
+
+    def recall(self, memory: EngineMemory, now: float) -> None:
+        """Continue with the progress of the jobs that are still in the same attempt."""
+        for name, job in memory.jobs.items():
+            state = self.cluster.jobs.get(name)
+            if state is not None and (state.launch, state.attempt) == (job.launch, job.attempt):
+                state.recall(job, now)
+                if (stop := self._stop_of(state, now)) is not None:
+                    self._stops[name] = stop
