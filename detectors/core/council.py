@@ -19,6 +19,7 @@ from detectors.core.quorum import Ballot, Quorum, VoteTable
 from detectors.core.recovery import Recovery, RecoveryState, is_commanded, is_pending
 from detectors.core.standstills import STANDING, StandingJob, Standstills
 from detectors.core.state import ClusterState, JobState
+from detectors.core.thresholds import HINDSIGHT, LIVE
 from outrider.config.policy import Policy
 from outrider.fleet import Fleet
 from outrider.incidents import (
@@ -180,8 +181,7 @@ class Council:
     Args:
         witnesses: all configured witnesses; their majority is the quorum.
         fence: the last fencing number that was used; every recovery takes a larger one.
-        hindsight: judge a finished record: votes do not expire, and no second layer of evidence is
-            awaited.
+        hindsight: the votes are on a finished record; see `detectors.core.thresholds`.
     """
 
     def __init__(
@@ -195,15 +195,15 @@ class Council:
     ) -> None:
         self.policy = policy
         self.cluster = ClusterState(fleet)
-        self.quorum = Quorum(witnesses, hindsight=hindsight)
+        self._thresholds = HINDSIGHT if hindsight else LIVE
+        self.quorum = Quorum(witnesses, self._thresholds)
         self.recovery = Recovery(fleet, policy, self.cluster, fence)
         self.repairs = Repairs(self.recovery)
         self.vote_table = VoteTable(witnesses, self.cluster.count)
-        self.store = IncidentStore(self.cluster, policy, self.recovery, hindsight=hindsight)
+        self.store = IncidentStore(self.cluster, policy, self.recovery, self._thresholds)
         self.operator_commands = OperatorCommands(self.store)
         self.lifecycle = IncidentLifecycle(self.quorum, self.vote_table, self.store)
         self.standstills = Standstills(self.lifecycle)
-        self._hindsight = hindsight
         self._sweep_due = float("inf")
         #: Suspicions that the stored state has as outliving their incident, and when that was
         #: checked last (see `VoteTable.outlived`).
@@ -446,7 +446,7 @@ class Council:
 
     def _next_sweep(self, now: float) -> float:
         """Return when to sweep next: never in a finished record, whose votes do not expire."""
-        return float("inf") if self._hindsight else _next_sweep(now)
+        return _next_sweep(now) if self._thresholds.is_ongoing else float("inf")
 
     def _after_all_votes(self, now: float) -> None:
         """Note that all valid votes were read: a fault without a vote is new if it returns."""

@@ -16,6 +16,7 @@ from detectors.core.rulebook import add_rules
 from detectors.core.rules.base import Deadline, RuleContext
 from detectors.core.state import ClusterState
 from detectors.core.suspicions import SuspicionTable
+from detectors.core.thresholds import HINDSIGHT, LIVE
 from outrider.catalogue.codes import CodeBook
 from outrider.config.policy import Policy
 from outrider.fleet import Fleet
@@ -38,8 +39,7 @@ class Engine:
         witness: name of this witness.
         witnesses: names of all witnesses.
         codes: the catalogue's Xids with the site's overrides; None: without overrides.
-        hindsight: the signals are a finished record. No second layer of evidence is awaited,
-            suspicions do not expire, and no views are sent.
+        hindsight: the signals are a finished record; see `detectors.core.thresholds`.
     """
 
     def __init__(
@@ -56,7 +56,8 @@ class Engine:
         self.witness = witness
         self.witnesses = witnesses
         self.cluster = ClusterState(fleet)
-        self.suspicions = SuspicionTable(witness, policy.vote_seconds, hindsight=hindsight)
+        thresholds = HINDSIGHT if hindsight else LIVE
+        self.suspicions = SuspicionTable(witness, policy.vote_seconds, thresholds)
         self.rules = RuleList()
         self._deadline = Deadline()
         self._requests: list[Decision] = []

@@ -12,6 +12,7 @@ from detectors.core.consequences import OF_MANY, OF_THE_JOB, explains, explains_
 from detectors.core.quorum import Ballot, Quorum, Tally, VoteOutcome, VoteTable
 from detectors.core.recovery import Recovery
 from detectors.core.state import ClusterState, JobState
+from detectors.core.thresholds import LIVE, Thresholds
 from outrider.catalogue import FAULTS, RESPONSES
 from outrider.config.policy import Policy
 from outrider.incidents import (
@@ -129,7 +130,7 @@ class IncidentStore:
 
     Args:
         recovery: orders the actions that an incident asks for.
-        hindsight: the signals are a finished record, see `Engine`.
+        thresholds: those of a live witness, or of a finished record.
 
     Attributes:
         open: incidents that are not over, oldest first.
@@ -144,11 +145,10 @@ class IncidentStore:
         cluster: ClusterState,
         policy: Policy,
         recovery: Recovery,
-        *,
-        hindsight: bool = False,
+        thresholds: Thresholds = LIVE,
     ) -> None:
         self.cluster = cluster
-        self.hindsight = hindsight
+        self.thresholds = thresholds
         self.policy = policy
         self.recovery = recovery
         self.incidents: dict[str, Incident] = {}
@@ -250,7 +250,7 @@ class IncidentStore:
             incident.nodes = sorted(named)
         names = {incident.subject.job, *(vote.details.jobs or ())}
         named_job = self.cluster.jobs.get(str(incident.subject.job))
-        if named_job is not None and not self.hindsight and _has_left(named_job, incident):
+        if named_job is not None and self.thresholds.sees_jobs and _has_left(named_job, incident):
             names.discard(named_job.name)
         # A fault of one job on a machine does not touch another job's ranks there.
         if not incident.fault.startswith("job."):
@@ -280,7 +280,7 @@ class IncidentStore:
         An incident that the vote replaces is not its cause.
         """
         replaced = self._replaced_by(vote)
-        others = self.open if self.hindsight else self._index.causes(incident)
+        others = self.open if self.thresholds.counts_parts else self._index.causes(incident)
         for other in map(self.open.__getitem__, others):
             if (
                 other is not incident
@@ -301,12 +301,12 @@ class IncidentStore:
         }
 
     def _explains(self, cause: Incident, effect: Incident) -> bool:
-        return (explains_in_record if self.hindsight else explains)(cause, effect)
+        return (explains_in_record if self.thresholds.counts_parts else explains)(cause, effect)
 
     def consequences_of(self, incident: Incident, vote: Vote | None) -> list[Incident]:
         """Return the open incidents that this one explains or replaces."""
         replaced = self._replaced_by(vote)
-        names = self.open if self.hindsight else self._index.effects(incident)
+        names = self.open if self.thresholds.counts_parts else self._index.effects(incident)
         others = [
             self.open[name]
             for name in {**dict.fromkeys(names), **dict.fromkeys(replaced)}
@@ -327,7 +327,7 @@ class IncidentStore:
     def outgrows(self, cause: Incident, vote: Vote) -> bool:
         """Return whether a merged vote now asks for more than its cause explains."""
         asks_for_more = RESPONSES.index(vote.response) > RESPONSES.index(cause.response)
-        if not (asks_for_more or self.hindsight) or self.is_settled(vote):
+        if not (asks_for_more or self.thresholds.counts_parts) or self.is_settled(vote):
             return False
         incident = open_incident(vote, {}, vote.t)
         # Both began together when they were merged; what explains what depends on that time.
@@ -728,7 +728,7 @@ class IncidentLifecycle:
         if vote is not None and tally.outcome in (VoteOutcome.SUSPECTED, VoteOutcome.CONFIRMED):
             incident.votes.update(tally.votes)
             incident.add(vote.evidence)
-            if self.store.hindsight and vote.response == incident.asked:
+            if not self.store.thresholds.is_ongoing and vote.response == incident.asked:
                 self.store.refresh(incident, vote, tally)
             if tally.outcome is VoteOutcome.CONFIRMED:
                 return self._escalate(incident, vote, tally, now)

@@ -9,6 +9,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from enum import StrEnum
 
+from detectors.core.thresholds import LIVE, Thresholds
 from outrider.catalogue import RESPONSES
 from outrider.incidents import Verdict, Vote, WitnessView
 
@@ -98,16 +99,16 @@ class Quorum:
     Times are the leader's clock at arrival; the clocks of two witnesses are never compared.
 
     Args:
-        hindsight: the votes are on a finished record, so no second layer of evidence is awaited.
+        thresholds: say whether a second layer of evidence is awaited.
 
     Attributes:
         needed: number of witnesses that make a majority.
         odd: witnesses that alone find many nodes late -> since when.
     """
 
-    def __init__(self, witnesses: tuple[str, ...], *, hindsight: bool = False) -> None:
+    def __init__(self, witnesses: tuple[str, ...], thresholds: Thresholds = LIVE) -> None:
         self.witnesses = witnesses
-        self.hindsight = hindsight
+        self.thresholds = thresholds
         self.needed = len(witnesses) // 2 + 1
         self.views: dict[str, ReceivedView] = {}
         self.odd: dict[str, float] = {}
@@ -230,7 +231,8 @@ class Quorum:
         certain = [
             vote
             for vote in faulty
-            if vote.details.sure and (self.hindsight or _has_enough_evidence(vote))
+            if vote.details.sure
+            and (not self.thresholds.needs_second_layer or _has_enough_evidence(vote))
         ]
         if len(certain) >= self.needed and wait is None:
             newest = self._majority(certain)

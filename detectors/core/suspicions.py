@@ -6,6 +6,7 @@ from math import ceil, inf
 import msgspec
 
 from detectors.core.table_shares import TableReserve
+from detectors.core.thresholds import LIVE, Thresholds
 from outrider.catalogue.faults import FAULTS
 from outrider.incidents import (
     Evidence,
@@ -102,8 +103,7 @@ class SuspicionTable:
     Args:
         witness: name of this witness.
         vote_seconds: how long a vote counts.
-        hindsight: the signals are a finished record, so suspicions do not expire, and rules do not
-            wait for more evidence.
+        thresholds: how much evidence is enough, for this table and for the rules that fill it.
 
     Attributes:
         dirty: keys of suspicions whose vote must be published.
@@ -113,10 +113,10 @@ class SuspicionTable:
         reporter: the node whose signal is being judged.
     """
 
-    def __init__(self, witness: str, vote_seconds: float, *, hindsight: bool = False) -> None:
+    def __init__(self, witness: str, vote_seconds: float, thresholds: Thresholds = LIVE) -> None:
         self.witness = witness
-        self.vote_seconds = inf if hindsight else vote_seconds
-        self.hindsight = hindsight
+        self.vote_seconds = vote_seconds if thresholds.is_ongoing else inf
+        self.thresholds = thresholds
         self.by_key: dict[str, Suspicion] = {}
         self.dirty: dict[str, None] = {}
         self.dropped = 0
@@ -160,8 +160,8 @@ class SuspicionTable:
             subject=subject,
             incarnation=incarnation,
             since=now,
-            sure=sure or self.hindsight,
-            ends=None if lasts is None or self.hindsight else now + lasts,
+            sure=sure or not self.thresholds.needs_second_layer,
+            ends=now + lasts if lasts is not None and self.thresholds.is_ongoing else None,
             culprit=culprit or entry.culprit,
             decisive=entry.decisive if decisive is None else decisive,
             response=response or entry.response,
@@ -176,7 +176,8 @@ class SuspicionTable:
             self.due = newer.ends
         known = self.by_key.get(key)
         if known is not None:
-            outdated = self.hindsight and known.reason != reason  # no vote is renewed later
+            # In a finished record no vote is renewed later.
+            outdated = not self.thresholds.is_ongoing and known.reason != reason
             if known.update(newer) or outdated:
                 self.dirty[key] = None
             return known

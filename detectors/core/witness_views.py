@@ -35,7 +35,7 @@ class WitnessViews(Rule):
         self._silence = silence
         self._exits = exits
         self._hangs = hangs
-        self._due = inf if self.suspicions.hindsight else NEVER
+        self._due = NEVER if self.thresholds.is_ongoing else inf
         #: Jobs that the last view had as stopped.
         self._stops: dict[str, JobStop] = {}
 

@@ -143,6 +143,7 @@ class Rule(Events):
     def __init__(self, context: RuleContext) -> None:
         self.cluster = context.cluster
         self.suspicions = context.suspicions
+        self.thresholds = context.suspicions.thresholds
         self.policy = context.policy
         self.rules = context.rules
         self._deadline = context.deadline

@@ -143,7 +143,7 @@ class ExitRule(Rule):
         if not 0 <= rank < state.size:
             return False
         found = self.rules.explain_exit(state, rank, text, now)
-        if found is not True or self.suspicions.hindsight:
+        if found is not True or not self.thresholds.sees_jobs:
             return found
         # The incident of a suspicion from before this attempt may be closed, and would restart
         # nothing. So the exit is a fault of its own, which that incident takes in if it is open.

@@ -132,7 +132,7 @@ class GpuDriverRule(Rule):
             evidence=(piece, *more),
             reason=f"a task of {node} hangs in the GPU driver",
             reason_code="hung_task",
-            response="restart" if more or self.suspicions.hindsight else "watch",
+            response="restart" if more else self.thresholds.hung_driver_response,
             culprit="node",
             lasts=LASTS_SECONDS * 3,
         )

@@ -14,6 +14,7 @@ from detectors.core.rules.base import Handler, Rule, RuleContext
 from detectors.core.rules.pcie import CorrectedErrors
 from detectors.core.state import Gpu, GpuIndex
 from outrider.catalogue.codes import recovery_wanted
+from outrider.catalogue.faults import FAULTS
 from outrider.incidents import Evidence, confirmation
 from outrider.signals import (
     EccPayload,
@@ -27,9 +28,6 @@ from outrider.signals import (
     Subject,
 )
 
-#: Readings in a row that make heat or a low clock a fact; in a finished record two are enough.
-READINGS: Final = 3
-HINDSIGHT_READINGS: Final = 2
 #: Suspicions about a state end by themselves this long after their last reading.
 LASTS_SECONDS: Final = 300.0
 #: A link that went down at most this long before the job's last progress can be why the job stalls:
@@ -40,12 +38,6 @@ SHARED_GPUS: Final = 3
 
 #: All GPUs of a node are read within this time; then they are compared.
 COMPARE_SECONDS: Final = 1.0
-#: Errors are counted over this time.
-WINDOW_SECONDS: Final = 3600.0
-#: A flood lasts at least this long; a row that is being remapped gives a burst. In a record two
-#: scrapes show a flood.
-FLOOD_SECONDS: Final = 300.0
-HINDSIGHT_FLOOD_SECONDS: Final = 1.0
 #: Corrected memory errors a second that no healthy GPU shows (healthy ones: a few a day), and how
 #: far above its peers'. From `HEAVY` on the flood itself slows the GPU: each error interrupts the
 #: driver.
@@ -178,10 +170,6 @@ class GpuHealthRule(Rule):
     def __init__(self, context: RuleContext, gpus: GpuIndex) -> None:
         super().__init__(context)
         self.gpus = gpus
-        hindsight = self.suspicions.hindsight
-        self._readings = HINDSIGHT_READINGS if hindsight else READINGS
-        self._window = float("inf") if hindsight else WINDOW_SECONDS
-        self._flood = HINDSIGHT_FLOOD_SECONDS if hindsight else FLOOD_SECONDS
         self._cards: dict[int, _Card] = {}
         self._nodes: dict[str, _Node] = {}
         self._missing: dict[str, int] = {}
@@ -221,7 +209,9 @@ class GpuHealthRule(Rule):
         if counter is None:
             card.counters[name] = _Counter(float(value), float(value), now, now)
             return 0.0
-        return counter.add(float(value), now, self._window, from_zero=from_zero)
+        return counter.add(
+            float(value), now, self.thresholds.gpu_window_seconds, from_zero=from_zero
+        )
 
     # --- memory ---
 
@@ -238,11 +228,8 @@ class GpuHealthRule(Rule):
             card, f"uncorrected {scope}", payload.uncorrected, now, from_zero=volatile
         )
         if new:
-            # Live, an Xid or the end of a rank shows whether the error stayed in one process; of a
-            # record the worse is assumed.
-            hindsight = self.suspicions.hindsight
             self._suspect(
-                "gpu.ecc_uncontained" if hindsight else "gpu.ecc_contained",
+                self.thresholds.uncorrected_ecc_fault,
                 card.gpu,
                 signal,
                 now,
@@ -339,11 +326,11 @@ class GpuHealthRule(Rule):
         match payload.aer:
             case "not_recovered":
                 # The driver's answer to a fatal error of the port above.
-                response = "drain" if self.suspicions.hindsight else "page"
+                response: str = self.thresholds.on_one_layer("drain")
                 text = "the GPU's driver could not recover from an error on the PCIe bus"
             case "fatal" | "link_down":
                 # An Xid within seconds shows what it meant; without one an operator must check.
-                response = "page" if self.suspicions.hindsight else "watch"
+                response = self.thresholds.weak_sign_response
                 text = "the PCIe bus reported a fatal error of the GPU"
             case "nonfatal":
                 response, text = "watch", "the PCIe bus reported an uncorrected error of the GPU"
@@ -382,7 +369,7 @@ class GpuHealthRule(Rule):
         slowed = clock is None or most is None or clock < 0.9 * most
         hot = slowed and any(word in reason for reason in reasons for word in _HEAT)
         card.hot = card.hot + 1 if hot else 0
-        if card.hot >= self._readings:
+        if card.hot >= self.thresholds.gpu_readings:
             self._report_heat(card, signal, reasons, now)
         elif not hot and not card.slow:
             self._clear("gpu.thermal", gpu, now, "it runs at full clock again")
@@ -410,7 +397,7 @@ class GpuHealthRule(Rule):
             return
         response, repair = recovery_wanted(action)
         text = f"the driver asks for a recovery of the GPU (action {action})"
-        asked = response if self.suspicions.hindsight else "page"
+        asked = self.thresholds.on_one_layer(response)
         self._suspect(
             "gpu.other", gpu, signal, now, text, "recovery_action", response=asked, repair=repair
         )
@@ -452,8 +439,7 @@ class GpuHealthRule(Rule):
             reason=text,
             reason_code="missing",
             decisive=True,
-            # A GPU that was there has taken its rank along.
-            response="restart" if payload.lost and self.suspicions.hindsight else None,
+            response=self.thresholds.lost_gpu_response if payload.lost else None,
             sure=seen >= 2 or not self.cluster.jobs_on(str(node)),
             lasts=LASTS_SECONDS,
         )
@@ -520,7 +506,7 @@ class GpuHealthRule(Rule):
             return
         card.slow += 1
         is_hot = _is_hot(card, working)
-        if card.slow < self._readings or (card.hot and card.braked and not is_hot):
+        if card.slow < self.thresholds.gpu_readings or (card.hot and card.braked and not is_hot):
             return
         text = f"its clock is at {share:.0%} of its peers'"
         if card.hot or is_hot:
@@ -568,7 +554,7 @@ class GpuHealthRule(Rule):
         if trains or (weak and strongest):
             text = f"NVLink errors: {recoveries:.0f} recoveries, {replays:.0f} replays"
             text += f", {crc:.0f} CRC errors a second" if crc else ""
-            response = "page" if trains or self.suspicions.hindsight else "watch"
+            response = "page" if trains else self.thresholds.weak_sign_response
             piece = confirmation(now, "nvlink", gpu.subject(), text)
             self._put("gpu.nvlink", gpu, now, piece, text, "link_errors", response)
         rate, lasts = self._flood_of(card, "pcie replay", now)
@@ -584,7 +570,9 @@ class GpuHealthRule(Rule):
     def _flood_of(self, card: _Card, name: str, now: float) -> tuple[float, bool]:
         """Return errors of one kind a second, and whether they were counted for long enough."""
         since = [one.since for key, one in card.counters.items() if key.startswith(name)]
-        return card.rate(name), bool(since) and now - min(since) >= self._flood
+        return card.rate(name), bool(since) and now - min(
+            since
+        ) >= self.thresholds.gpu_flood_seconds
 
     # --- GPUs that wait for one another ---
 
@@ -632,7 +620,7 @@ class GpuHealthRule(Rule):
 
     def _slowdown_response(self, fault: str, card: _Card, *, is_severe: bool) -> str:
         """Return the response to a state that slows a GPU: live, a page until its rank is slow."""
-        if self.suspicions.hindsight:
+        if not self.thresholds.needs_second_layer:
             return "drain" if is_severe else "page"
         if is_severe or fault == "gpu.thermal":
             card.slowed_by[fault] = None
@@ -657,8 +645,8 @@ class GpuHealthRule(Rule):
         repair: str | None = None,
     ) -> None:
         """Suspect a GPU by one signal: an operator decides, unless the signal alone is enough."""
-        if response is None and not decisive and not self.suspicions.hindsight:
-            response = "page"
+        if response is None and not decisive:
+            response = self.thresholds.on_one_layer(FAULTS[fault].response)
         piece = confirmation(now, signal.kind, gpu.subject(), text)
         self._put(fault, gpu, now, piece, text, code, response, decisive=decisive, repair=repair)
 

@@ -6,6 +6,7 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from detectors.core.state import Gpu
+from detectors.core.thresholds import Thresholds
 from outrider.catalogue.codes import Reading
 from outrider.catalogue.faults import Response
 from outrider.incidents import Evidence
@@ -113,12 +114,11 @@ class ProgramErrors:
         record.failed_jobs[job] = piece
         return True
 
-    def repetitions(self, *, hindsight: bool) -> list[Repetition]:
+    def repetitions(self, thresholds: Thresholds) -> list[Repetition]:
         """Return the GPUs whose repeated program errors point at the GPU itself.
 
-        Args:
-            hindsight: nothing more will come. Otherwise such a GPU is a matter for an operator
-                until it has ended several jobs: one job may repeat its own error on any node.
+        Such a GPU counts as one layer of evidence until it has ended several jobs: one job may
+        repeat its own error on any node.
         """
         spells = sum(record.spells for record in self._records.values())
         spread = Counter(name for record in self._records.values() for name in record.programs)
@@ -137,10 +137,12 @@ class ProgramErrors:
                 f" ({', '.join(list(record.programs)[:5])}), while the other GPUs are silent:"
                 " run diagnostics"
             )
+            if len(record.failed_jobs) < PROGRAMS:
+                response = thresholds.on_one_layer(response)
             found.append(
                 Repetition(
                     record.gpu,
-                    response if hindsight or len(record.failed_jobs) >= PROGRAMS else "page",
+                    response,
                     text,
                     (*record.evidence, *record.failed_jobs.values()),
                     tuple(record.codes),

@@ -28,11 +28,8 @@ from outrider.signals import PRINTED, GpuPayload, KernelPayload, Signal, Subject
 
 #: GPUs that the text of an incident names; more are counted.
 NAMED_GPUS: Final = 8
-#: Lines about one GPU with less than this between them are one case; the council has acted long
-#: before.
-CASE_SECONDS: Final = 900.0
-#: In a finished log a GPU that hangs is reported each time that something asks it.
-HINDSIGHT_CASE_SECONDS: Final = 3600.0
+#: Suspicions end after this unless they are renewed.
+LASTS_SECONDS: Final = 900.0
 #: A rank that ended this long before or after a line ended because of it.
 EXIT_SECONDS: Final = 120.0
 #: A rank that its own watchdog aborts this soon after a line on its GPU ended because of it: the
@@ -65,8 +62,6 @@ LINKS_MAX: Final = 10_000
 #: Uncorrectable memory errors that end the process which they name, and processes kept.
 _KILLING: Final = frozenset({94, 95})
 KILLED_MAX: Final = 1_000
-#: Faults that a boot does not repair.
-_OUTLIVE_A_BOOT: Final = frozenset({"gpu.fallen_off_bus", "gpu.row_remap_failed"})
 #: NVLink 5 errors. Nonfatal ones take no channel away: where channels were taken away, it was
 #: fatal.
 _NVLINK5: Final = range(144, 151)
@@ -128,7 +123,6 @@ class GpuXidRule(Rule):
         self._links: dict[tuple[int, int | None], list[float]] = {}
         #: Node and process -> when a memory error of the GPU ended it.
         self._killed: dict[tuple[str, str], float] = {}
-        self._case_seconds = HINDSIGHT_CASE_SECONDS if self.suspicions.hindsight else CASE_SECONDS
 
     # --- signals ---
 
@@ -184,9 +178,7 @@ class GpuXidRule(Rule):
             self._healed_by_boot(node, now, why)
 
     def _healed_by_boot(self, node: str, now: float, why: str) -> None:
-        # A log also shows which GPUs the driver finds again, and a boot gives no row back. A live
-        # witness hears of both from the GPUs' own gauges.
-        lasting = _OUTLIVE_A_BOOT if self.suspicions.hindsight else frozenset[str]()
+        lasting = self.thresholds.outlive_a_boot
         kept = []
         for case in self.cases.get(node, ()):
             if case.last >= now - 1.0 or (case.key is not None and case.key[0] in lasting):
@@ -214,9 +206,9 @@ class GpuXidRule(Rule):
     def _boot_line(self, node: str, boot: str | int | None, now: float) -> None:
         known = self.boots.get(node)
         # Live, the first boot comes with a heartbeat; a finished log has none.
-        if boot is not None and boot != known and (known or self.suspicions.hindsight):
+        if boot is not None and boot != known and (known or not self.thresholds.sees_nodes):
             self.rules.node_booted(node, boot, True, now)
-        elif self.suspicions.hindsight:
+        elif not self.thresholds.sees_nodes:
             self.node_booted(node, None, True, now)
 
     def has_killed(self, node: str, pid: int | str | None, now: float) -> bool:
@@ -254,9 +246,9 @@ class GpuXidRule(Rule):
                 case.evidence.append(piece)
                 self._report(case, now)
                 return
-        busy = bool(self.cluster.jobs_on(node)) and not self.suspicions.hindsight
+        busy = bool(self.cluster.jobs_on(node)) and self.thresholds.needs_second_layer
         # Any program can print such a line, so it proves nothing by itself.
-        unproven = signal.source in PRINTED and not self.suspicions.hindsight
+        unproven = signal.source in PRINTED and self.thresholds.needs_second_layer
         reason, repair = _FAILED_STARTS.get(str(payload.event), _FAILED_STARTS["gpu_init_failed"])
         is_of_container = payload.event == "gpus_detached"
         unproven = unproven or is_of_container
@@ -272,7 +264,7 @@ class GpuXidRule(Rule):
             evidence=(piece,),
             reason=reason.format(node=node),
             reason_code=str(payload.event),
-            lasts=CASE_SECONDS,
+            lasts=LASTS_SECONDS,
         )
 
     def _unknown_links(self, signal: Signal, payload: KernelPayload, now: float) -> None:
@@ -292,7 +284,7 @@ class GpuXidRule(Rule):
             evidence=(piece,),
             reason="the driver could not detect the GPU's NVLinks: they may be off",
             reason_code="links_unknown",
-            lasts=CASE_SECONDS,
+            lasts=LASTS_SECONDS,
         )
 
     def _read(self, signal: Signal, payload: XidPayload, now: float) -> None:
@@ -393,7 +385,7 @@ class GpuXidRule(Rule):
         cases = [
             case
             for case in self.cases.get(gpu.node, ())
-            if now - case.last <= self._case_seconds or reading.recovered
+            if now - case.last <= self.thresholds.xid_case_seconds or reading.recovered
         ]
         own = next((case for case in reversed(cases) if case.names(gpu)), None)
         if reading.role == "verdict":
@@ -512,7 +504,7 @@ class GpuXidRule(Rule):
             cause = case.cause()
             if cause is None or case.recovered or case.old or now - case.last > EXIT_SECONDS:
                 continue
-            if case.response() in ("ignore", "watch") and not self.suspicions.hindsight:
+            if case.response() in ("ignore", "watch") and self.thresholds.sees_jobs:
                 continue  # such an error ends no rank, and its incident would not restart the job
             case.evidence.append(_exit_evidence(job, rank, text, now))
             self._report(case, now)
@@ -565,14 +557,14 @@ class GpuXidRule(Rule):
             return
         layered = len({one.layer for one in case.evidence if one.effect == "confirm"}) > 1
         response, decisive = case.response(), case.decisive() or layered
-        if decisive and not (layered or self.suspicions.hindsight):
+        if decisive and not layered and self.thresholds.needs_second_layer:
             response = case.response(decisive=True)
         if response == "restart" and not self.cluster.jobs_on(cause.gpu.node):
             # Nothing runs there: keep the node out of work, which harms no job.
             response, decisive = "drain", True
         if case.old and not cause.reading.decisive:
             response = "watch"
-        if response in ("drain", "restart") and not (decisive or self.suspicions.hindsight):
+        if response in ("drain", "restart") and not decisive and self.thresholds.needs_second_layer:
             if case.page_at is None:
                 case.page_at = now + PAGE_AFTER_SECONDS
                 self.wake_at(case.page_at)
@@ -605,7 +597,7 @@ class GpuXidRule(Rule):
             if case.page_at is None:
                 case.page_at = now + PAGE_AFTER_SECONDS
                 self.wake_at(case.page_at)
-            if not (case.waited or self.suspicions.hindsight):
+            if not case.waited and self.thresholds.is_ongoing:
                 response = "watch"
         self._suspect(case, now, response=response, sure=True, decisive=False, text=text)
 
@@ -667,7 +659,7 @@ class GpuXidRule(Rule):
                 dead_ranks={job: sorted(ranks) for job, ranks in dead.items() if ranks},
                 replaces=tuple(replaced),
             ),
-            lasts=CASE_SECONDS,
+            lasts=LASTS_SECONDS,
             culprit="node" if several else "app" if line.reading.role == "app" else None,
         )
         for one in replaced:
@@ -691,7 +683,7 @@ class GpuXidRule(Rule):
                 self._report_repetitions(errors, now)
 
     def _report_repetitions(self, errors: ProgramErrors, now: float) -> None:
-        repeating = errors.repetitions(hindsight=self.suspicions.hindsight)
+        repeating = errors.repetitions(self.thresholds)
         for other in errors.suspected - {one.gpu for one in repeating}:
             reason = "program errors now come on other GPUs, or in other parts of the GPU, too"
             known = self.suspicions.find("gpu.other", other.key())
@@ -711,7 +703,7 @@ class GpuXidRule(Rule):
                 reason=one.text,
                 reason_code=_REPEATED,
                 details=VoteDetails(codes=list(one.codes), root=one.codes[-1]),
-                lasts=CASE_SECONDS,
+                lasts=LASTS_SECONDS,
             )
 
     def _retract(self, case: CodeCase, now: float, reason: str) -> None:
@@ -738,8 +730,10 @@ class GpuXidRule(Rule):
 
     def _forget(self, cases: list[CodeCase], now: float) -> None:
         """Remove cases that are over; in a record the driver may report a recovery much later."""
-        if not self.suspicions.hindsight:
-            cases[:] = [case for case in cases if now - case.last <= self._case_seconds]
+        if self.thresholds.is_ongoing:
+            cases[:] = [
+                case for case in cases if now - case.last <= self.thresholds.xid_case_seconds
+            ]
 
 
 def _is_info(reading: Reading) -> bool:

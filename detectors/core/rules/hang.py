@@ -368,7 +368,7 @@ class HangRule(Rule):
             why = f"in the data loader: rank {names}, and no other"
             charge.pieces.append(confirmation(now, "phase", Subject(job=state.name), why))
             charge.text += f"; rank {names} waits for data, the others wait for it"
-        if not past_limit and not self.suspicions.hindsight:
+        if not past_limit and self.thresholds.is_ongoing:
             charge.text += f"; the limit for a restart is {self.limits(state)[1]:.0f} s"
         # While records still come in, half of them name the wrong rank: a restart waits these few
         # seconds for the right one. A rank that waits for data has its phase's own limit.

@@ -1,8 +1,8 @@
 """Machines: kernel reports of memory, processors, processes and boots, and reclaim notices.
 
 One hardware report moves no job unless it is decisive: an operator is paged, and a job that makes
-no progress is the second layer. On a finished record (`SuspicionTable.hindsight`) nothing more is
-awaited.
+no progress is the second layer. On a finished record (`detectors.core.thresholds`) nothing more
+is awaited.
 """
 
 import re
@@ -41,8 +41,6 @@ LOCKUPS: Final = 3
 #: The kernel prints the stack of a blocked task within milliseconds: what the task waits for is
 #: judged after it.
 STACK_SECONDS: Final = 1.0
-#: The kernel reports a blocked task each 120 s; the second report says that it was not load.
-BLOCKED_SECONDS: Final = 240
 #: A panic because of memory comes this soon after the error that it is about.
 PANIC_SECONDS: Final = 60.0
 #: Names, places and blocked tasks kept of one node.
@@ -169,11 +167,11 @@ class HostRule(Rule):
                     (piece,),
                     f"the kernel of {node} had an internal error (oops) and may be unreliable",
                     event,
-                    response=self._alone("drain"),
+                    response=self.thresholds.on_one_layer("drain"),
                     repair="reboot_node",
                     decisive=False,
                 )
-            case "thermal_shutdown" if self.suspicions.hindsight:  # live, the node falls silent
+            case "thermal_shutdown" if not self.thresholds.sees_nodes:  # or the node falls silent
                 reason = f"{node} switched itself off because it was too hot"
                 self._suspect("node.lost", node, now, (piece,), reason, event)
             case "memory_uncorrected" | "machine_check":
@@ -186,7 +184,7 @@ class HostRule(Rule):
                 self._blocked_task(node, payload, piece, now)
             case "hard_lockup" | "soft_lockup" | "cpu_stall":
                 self._stuck_cpu(node, event, payload.seconds, piece, now)
-            case "user_fault" if self.suspicions.hindsight:  # live, the exit of the rank shows it
+            case "user_fault" if not self.thresholds.sees_jobs:  # or the rank's exit shows it
                 self._crashed_process(node, payload, piece, now)
             case "driver_mismatch" | "other_cuda_library":
                 self._driver_version(node, event, piece, now)
@@ -272,15 +270,15 @@ class HostRule(Rule):
     ) -> None:
         """Suspect a machine on which new jobs fail; those that run may go on."""
         self._suspect(
-            fault, node, now, (piece,), reason, code, response=self._alone("drain"), decisive=False
+            fault,
+            node,
+            now,
+            (piece,),
+            reason,
+            code,
+            response=self.thresholds.on_one_layer("drain"),
+            decisive=False,
         )
-
-    def _alone(self, response: str) -> str:
-        """Return the response to one report that is not decisive.
-
-        Live, an operator is paged; on a finished record the response is the class's own.
-        """
-        return response if self.suspicions.hindsight else "page"
 
     # --- memory ---
 
@@ -314,7 +312,7 @@ class HostRule(Rule):
         if event == "memory_uncorrected":
             self._memory[node] = now
         response: str | None = "drain"
-        if self.suspicions.hindsight:
+        if not self.thresholds.sees_jobs:
             known = self.suspicions.find("node.memory", Subject(node=node))
             lost = payload.killed or payload.severity == "fatal"
             if lost or (known is not None and known.response == "restart"):
@@ -420,10 +418,11 @@ class HostRule(Rule):
             reason = f"a CPU of {node} was stuck in the kernel for {record.seconds} s"
             reason += f", reported {record.count} times"
         if record.lasting:
-            self._hung(node, piece, now, reason, "locked_up", self._alone("restart"))
+            self._hung(
+                node, piece, now, reason, "locked_up", self.thresholds.on_one_layer("restart")
+            )
         else:
-            response = "page" if self.suspicions.hindsight else "watch"
-            self._hung(node, piece, now, reason, "soft_lockup", response)
+            self._hung(node, piece, now, reason, "soft_lockup", self.thresholds.weak_sign_response)
 
     def _blocked_task(self, node: str, payload: KernelPayload, piece: Evidence, now: float) -> None:
         """Find out what a task has been waiting for inside the kernel for minutes."""
@@ -456,7 +455,7 @@ class HostRule(Rule):
         disk = any(
             (found or awaited_resource(name)) == "disk" for name, found in blocked.tasks.values()
         )
-        lasting = blocked.seconds >= BLOCKED_SECONDS or self.suspicions.hindsight
+        lasting = blocked.seconds >= self.thresholds.blocked_task_seconds
         reason = f"{names} of {node} waits for {blocked.seconds} s and more in the kernel"
         self._suspect(
             "storage.hang" if disk else "node.hung",
@@ -495,7 +494,7 @@ class HostRule(Rule):
             reason,
             code,
             response=response,
-            decisive=self.suspicions.hindsight and response == "restart",
+            decisive=not self.thresholds.needs_second_layer and response == "restart",
         )
 
     # --- reclaim and boots ---
@@ -515,10 +514,10 @@ class HostRule(Rule):
         if not again:
             return
         jobs = self.cluster.jobs_on(node)
-        orderly = node in self._shut_down and self.suspicions.hindsight
+        orderly = node in self._shut_down and not self.thresholds.sees_nodes
         self._shut_down.discard(node)
         self._without_nvswitch.discard(node)
-        if self.suspicions.hindsight and self._crashed(node):
+        if not self.thresholds.sees_nodes and self._crashed(node):
             return  # the boot is how that went on
         error = self._errors.pop(node, None)
         if error is not None and jobs and not orderly and now - error.t <= LASTS_SECONDS:

@@ -12,8 +12,8 @@ from dataclasses import dataclass, field
 
 from msgspec import UNSET
 
-from detectors.core.state import ClusterState, JobState
-from detectors.core.suspicions import SuspicionTable
+from detectors.core.rules.base import RuleContext
+from detectors.core.state import JobState
 from outrider.incidents import VoteDetails, confirmation
 from outrider.signals import NUMBER, Signal, StepPayload, Subject, as_figure
 
@@ -40,8 +40,6 @@ NORM_STEPS = 3
 #: The same while the loss is finite, or while the loss scaler skips: from 2**32 it skips a step for
 #: each halving until it fits.
 SCALED_NORM_STEPS = 50
-#: Steps that are not finite, after which the job may still recover by itself.
-HEALING_STEPS = 2
 #: Steps and reports that a job must have before a jump is judged. A log's line may cover a
 #: hundred steps.
 HISTORY_STEPS, HISTORY_REPORTS = 10, 3
@@ -55,12 +53,9 @@ SURE_REPORTS, UNSURE_SHARE = 20, 0.3
 WINDOW, REFRESH_REPORTS = 64, 8
 #: A loss that was above its history for so many reports does not come back by itself.
 DIVERGED_REPORTS = 25
-#: .. and at the end of a record, which shows no more of it.
-DIVERGED_REPORTS_AT_END = 3
 #: Flat against its own history: changes over so many reports that are this share of what they were,
 #: or a spread that is less than this share of the loss itself.
 FLAT_REPORTS, FLAT_SHARE, FLAT_SPREAD = 50, 0.02, 2e-4
-FLAT_REPORTS_AT_END = 10
 #: Fewer ranks that agree are no majority against one.
 REPLICAS_MIN = 4
 #: Steps in which all replicas agreed before one that differs is a fault.
@@ -116,9 +111,10 @@ class _Series:
 class LossRule:
     """Judge the loss of jobs for one witness."""
 
-    def __init__(self, cluster: ClusterState, suspicions: SuspicionTable) -> None:
-        self.cluster = cluster
-        self.suspicions = suspicions
+    def __init__(self, context: RuleContext) -> None:
+        self.cluster = context.cluster
+        self.suspicions = context.suspicions
+        self.thresholds = context.suspicions.thresholds
         self._series: dict[str, _Series] = {}
         #: job -> first spoiled step -> attempts in which it was the first.
         self._spoiled: dict[str, dict[int, set[int]]] = {}
@@ -283,12 +279,9 @@ class LossRule:
             self._suspect(state, "job.loss_nan", now, text, "state_not_finite")
 
     def _healed(self, state: JobState, series: _Series, now: float) -> None:
-        """Take a short NaN back, in a finished record.
-
-        Live, the operator who was paged decides whether the weights are still good: until then the
-        snapshots made since are not used.
-        """
-        if self.suspicions.hindsight and series.bad_steps <= HEALING_STEPS:
+        """Take a short NaN back, where the thresholds allow that."""
+        most = self.thresholds.nan_healing_steps
+        if most is not None and series.bad_steps <= most:
             self._retract(state, series, "job.loss_nan", now, "the loss is finite again")
             series.nan = None
             series.bad_steps = 0
@@ -299,7 +292,7 @@ class LossRule:
         """Judge a finite loss of a new step."""
         if series.skipped:
             series.skipped = 0
-            if self.suspicions.hindsight and series.nan is None:
+            if self.thresholds.nan_healing_steps is not None and series.nan is None:
                 self._retract(state, series, "job.loss_nan", now, "a loss scale was found")
         last, above = series.last, series.above
         if last is not None:
@@ -354,9 +347,8 @@ class LossRule:
             EQUAL_STEPS.get(digits, EQUAL_STEPS_FINE),
             EQUAL_RUN_TIMES * series.longest_equal if series.longest_equal > 1 else 0,
         )
-        known = self.suspicions.hindsight or (
-            series.reported - series.equal >= HISTORY_STEPS and any(series.changes)
-        )
+        history = self.thresholds.changing_loss_reports
+        known = not history or (series.reported - series.equal >= history and any(series.changes))
         if not known:
             needed = max(needed, NEVER_CHANGED_STEPS)
         if series.equal >= needed and series.stagnant != "equal":
@@ -373,7 +365,7 @@ class LossRule:
             return
         if series.first_changes is None and len(series.changes) >= SURE_REPORTS * 2:
             series.first_changes = changes
-        enough = FLAT_REPORTS_AT_END if self.suspicions.hindsight else FLAT_REPORTS
+        enough = min(FLAT_REPORTS, self.thresholds.flat_reports_max)
         if len(series.recent) < enough:
             return
         text = ""
@@ -389,7 +381,7 @@ class LossRule:
         if text and not series.stagnant:
             series.stagnant = "flat"
             # Live, a job that has converged may look like this.
-            response = "page" if self.suspicions.hindsight else "watch"
+            response = self.thresholds.weak_sign_response
             self._suspect(state, "job.loss_stagnant", now, text, "flat", response=response)
         elif not text and series.stagnant:
             self._changes_again(state, series, now)
@@ -403,7 +395,7 @@ class LossRule:
         share = SPIKE_SHARE if reports >= SURE_REPORTS else UNSURE_SHARE
         if loss - middle > SPIKE_CHANGES * changes and loss - middle > share * abs(middle):
             series.above += 1
-            last = DIVERGED_REPORTS_AT_END if self.suspicions.hindsight else DIVERGED_REPORTS
+            last = min(DIVERGED_REPORTS, self.thresholds.diverged_reports_max)
             diverged = series.above >= last
             text = f"the loss is {loss:.4g}, its usual value {middle:.4g}"
             self._suspect(

@@ -196,7 +196,7 @@ class PortCounters:
         port.too_fast[name] = port.too_fast.get(name, 0) + 1
         if port.too_fast[name] >= 2 or seconds >= LONG_READING_SECONDS:
             self._too_fast(port, name, measure, rate, now)
-        elif self._table.suspicions.hindsight:
+        elif not self._table.suspicions.thresholds.is_ongoing:
             due = now + max(SENDERS_SECONDS, min(1.2 * seconds, LONG_READING_SECONDS))
             self._unfinished[port, name] = (due, measure, rate, now)
             self.due = min(self.due, due)

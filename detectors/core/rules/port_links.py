@@ -19,7 +19,6 @@ from detectors.core.rules.port_table import (
 )
 from detectors.core.rules.shared_ports import (
     OF_SHARED,
-    ONE_MACHINE_SECONDS,
     SETTLE_SECONDS,
     Locate,
     SharedPorts,
@@ -43,8 +42,6 @@ PEER_ERROR_SECONDS: Final = 120.0
 #: So many ranks whose transport over a port broke for good: the job has lost it, whether it comes
 #: back or not.
 REPORTERS_MIN: Final = 2
-#: An operator is paged for a port that has been down for so long while its job steps on.
-PAGE_AFTER_SECONDS: Final = 60.0
 #: Links come up within this after a boot: what the kernel prints of a port before says nothing.
 BOOT_SECONDS: Final = 300.0
 #: Sources that read the kernel's messages; others report how a port is, not what happened to it.
@@ -357,7 +354,7 @@ class PortLinkRule(Rule):
     def _is_one_event(self, ports: list[Port]) -> bool:
         """Whether ports of one node went down together; a long record may hold several events."""
         times = [port.down_since or 0.0 for port in ports]
-        return not self.suspicions.hindsight or max(times) - min(times) <= ONE_MACHINE_SECONDS
+        return max(times) - min(times) <= self.thresholds.ports_together_seconds
 
     # --- judgement ---
 
@@ -372,7 +369,7 @@ class PortLinkRule(Rule):
         pieces = [piece for port in ports for piece in port.evidence[:2]]
         layers = {piece.layer for port in ports for piece in port.evidence}
         text = f"{len(ports)} network ports of {node} have been down for {dark:.0f} s"
-        response = "restart" if len(layers) > 1 or self.suspicions.hindsight else "page"
+        response = "restart" if len(layers) > 1 else self.thresholds.on_one_layer("restart")
         for port in ports:
             if port.suspected == "nic.down":
                 self.suspicions.retract_subject("nic.down", port.identity(), now, text)
@@ -400,6 +397,7 @@ class PortLinkRule(Rule):
                 "nic.down", Subject(node=port.node), now, "most of its ports are up again"
             )
         layers = {piece.layer for piece in port.evidence}
+        page_at = port.down_since + self.thresholds.down_port_page_seconds
         text = f"{port.name} has been down for {dark:.0f} s"
         text += f", after {len(port.flaps)} flaps" if len(port.flaps) > 1 else ""
         text += f"; its module reports: {port.module}" if port.module else ""
@@ -407,22 +405,18 @@ class PortLinkRule(Rule):
             text = (
                 f"{port.nic} of {port.node} carries no traffic: its firmware or health check failed"
             )
-            response = "restart" if len(layers) > 1 or self.suspicions.hindsight else "page"
+            response = "restart" if len(layers) > 1 else self.thresholds.on_one_layer("restart")
             self.table.suspect(
                 port, "nic.down", now, text, "broken", response=response, repair="reboot_node"
             )
-        elif len(layers) > 1 or (self.suspicions.hindsight and not port.hearsay):
+        elif len(layers) > 1 or not (self.thresholds.needs_second_layer or port.hearsay):
             response = "restart" if port.was_up else "drain"
             self.table.suspect(port, "nic.down", now, text, "down_and_job", response=response)
-        elif (
-            self.suspicions.hindsight
-            or now >= port.down_since + PAGE_AFTER_SECONDS
-            or not self.cluster.jobs_on(port.node)
-        ):
+        elif now >= page_at or not self.cluster.jobs_on(port.node):
             self.table.suspect(port, "nic.down", now, text, "down", response="page")
         else:
             self.table.suspect(port, "nic.down", now, text, "down_young", response="watch")
-            self._check_at(port.down_since + PAGE_AFTER_SECONDS)
+            self._check_at(page_at)
 
     @staticmethod
     def _patience(ports: list[Port]) -> float:

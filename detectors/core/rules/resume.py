@@ -13,8 +13,8 @@ from typing import Any
 
 import msgspec
 
-from detectors.core.state import ClusterState, JobState
-from detectors.core.suspicions import SuspicionTable
+from detectors.core.rules.base import RuleContext
+from detectors.core.state import JobState
 from outrider.incidents import VoteDetails, confirmation
 from outrider.signals import (
     NUMBER,
@@ -64,8 +64,6 @@ SAME = 1e-6
 REPORTS_MAX = 1024
 #: Reports before the restored step, and after the resume, whose losses are compared.
 LOSSES_BEFORE, LOSSES_AFTER = 10, 3
-#: .. of which there must be so many; at the end of a log a few lines are all there is.
-LOSSES_NEEDED, LOSSES_NEEDED_AT_END = 10, 3
 #: How much higher the loss may be after a resume: share of the loss, and times the usual change
 #: between reports.
 LOSS_SHARE, LOSS_CHANGES = 0.2, 8.0
@@ -107,9 +105,10 @@ class _History:
 class ResumeRule:
     """Judge snapshots and resumes for one witness."""
 
-    def __init__(self, cluster: ClusterState, suspicions: SuspicionTable) -> None:
-        self.cluster = cluster
-        self.suspicions = suspicions
+    def __init__(self, context: RuleContext) -> None:
+        self.cluster = context.cluster
+        self.suspicions = context.suspicions
+        self.thresholds = context.suspicions.thresholds
         self._histories: dict[str, _History] = {}
 
     def snapshot(self, signal: Signal, payload: SnapshotPayload, now: float) -> None:
@@ -200,7 +199,7 @@ class ResumeRule:
         Live, a job that restores nothing may be a new experiment under an old name.
         """
         history.incarnation = state.incarnation
-        if self.suspicions.hindsight and history.before is None:
+        if not self.thresholds.sees_jobs and history.before is None:
             history.before = list(history.reports)
             history.restored = None
             history.after = []
@@ -274,8 +273,7 @@ class ResumeRule:
         history.before = None
         losses = [one.loss for one in before if one.step <= step and one.loss is not None]
         losses = losses or [one.loss for one in before if one.loss is not None]
-        needed = LOSSES_NEEDED_AT_END if self.suspicions.hindsight else LOSSES_NEEDED
-        if len(losses) < needed:
+        if len(losses) < self.thresholds.resume_losses:
             return
         recent = sorted(losses[-LOSSES_BEFORE:])
         usual_loss = recent[len(recent) // 2]

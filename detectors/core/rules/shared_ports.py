@@ -15,9 +15,6 @@ from outrider.signals import Subject
 
 #: Ports that go down within this time are judged together.
 SETTLE_SECONDS: Final = 2.0
-#: .. and within this where only one machine's record is at hand: nothing else shows what they
-#: share.
-ONE_MACHINE_SECONDS: Final = 10.0
 #: What ports share -> the fault and the subject key of its loss.
 SHARED: Final = {
     "switch": ("switch.down", "switch"),
@@ -71,12 +68,13 @@ class SharedPorts:
         Live, the ports of the other machines on that leaf say whether it is the leaf or the
         machine.
         """
-        if not self.suspicions.hindsight or len(dark) < 2 or len(self.cluster.nodes) > 1:
+        thresholds = self.suspicions.thresholds
+        if thresholds.sees_nodes or len(dark) < 2 or len(self.cluster.nodes) > 1:
             return []
         leaves = {self.cluster.node[port.node].nics.get(port.nic) for port in dark}
         times = [port.down_since or 0.0 for port in dark]
         leaf = next(iter(leaves)) if len(leaves) == 1 else None
-        together = max(times) - min(times) <= ONE_MACHINE_SECONDS
+        together = max(times) - min(times) <= thresholds.ports_together_seconds
         return [(leaf, dark)] if leaf is not None and together else []
 
     def _small_leaves(self, dark: list[Port]) -> list[tuple[str, list[Port]]]:

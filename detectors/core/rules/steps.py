@@ -20,9 +20,9 @@ class StepRules(Rule):
 
     def __init__(self, context: RuleContext) -> None:
         super().__init__(context)
-        self.pace = StragglerRule(self.cluster, self.suspicions)
-        self.loss = LossRule(self.cluster, self.suspicions)
-        self.resume = ResumeRule(self.cluster, self.suspicions)
+        self.pace = StragglerRule(context)
+        self.loss = LossRule(context)
+        self.resume = ResumeRule(context)
 
     def reads(self) -> Mapping[str, Handler]:
         return {"snapshot": self.snapshot, "process_exit": self._process_exit}

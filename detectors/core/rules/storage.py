@@ -23,9 +23,6 @@ STORAGE_SECONDS: Final = 30.0
 MOUNTS_MAX: Final = 10_000
 #: Suspicions end after this unless they are renewed.
 LASTS_SECONDS: Final = 600.0
-#: The kernel reports a blocked task each 120 s. From its second report on an operator is paged:
-#: once may be load.
-BLOCKED_SECONDS: Final = 240
 #: Late answers of a disk within a day from which an operator is paged; the driver repeats the
 #: command each time.
 DISK_TIMEOUTS: Final = 3
@@ -146,7 +143,7 @@ class StorageRule(Rule):
         where = _client(node)
         self._hanging.setdefault(where, {})[node] = now
         self._suspects[where] = Subject(node=node)
-        lasting = seconds >= BLOCKED_SECONDS or self.suspicions.hindsight
+        lasting = seconds >= self.thresholds.blocked_task_seconds
         self._suspect(
             "storage.hang",
             Subject(node=node),
@@ -155,7 +152,7 @@ class StorageRule(Rule):
             f"a task of {node} is blocked in a file system",
             "hung_task",
             response="page" if lasting else "watch",
-            culprit="storage" if self.suspicions.hindsight else "node",
+            culprit=self.thresholds.blocked_mount_culprit,
             decisive=False,
         )
 

@@ -10,8 +10,8 @@ from dataclasses import dataclass, field
 from statistics import median
 from typing import TypeVar
 
-from detectors.core.state import ClusterState, JobState
-from detectors.core.suspicions import SuspicionTable
+from detectors.core.rules.base import RuleContext
+from detectors.core.state import JobState
 from detectors.core.window import Median
 from outrider.incidents import VoteDetails, confirmation
 from outrider.signals import NUMBER, Signal, StepPayload, Subject
@@ -62,8 +62,10 @@ SlowRank = tuple[str, int | None, str]
 class StragglerRule:
     """Judge the pace of jobs for one witness."""
 
-    def __init__(self, cluster: ClusterState, suspicions: SuspicionTable) -> None:
-        self.cluster, self.suspicions = cluster, suspicions
+    def __init__(self, context: RuleContext) -> None:
+        self.cluster = context.cluster
+        self.suspicions = context.suspicions
+        self.thresholds = context.suspicions.thresholds
         self._paces: dict[str, _Pace] = {}
 
     def start_over(self, state: JobState) -> None:
@@ -212,8 +214,7 @@ class StragglerRule:
             )
             subject = Subject(job=state.name)
             pace.suspected["series"] = subject
-            # The cause is unknown: a page while the job runs, and only a note in a finished record.
-            response = "watch" if self.suspicions.hindsight else "page"
+            response = self.thresholds.slow_steps_response
             self._vote(state, subject, "job.straggler", now, text, "slow_series", "none", response)
 
     def _suspect(

@@ -17,6 +17,7 @@ from detectors.core.rules.base import RuleContext
 from detectors.core.rules.steps import StepRules
 from detectors.core.state import ClusterState
 from detectors.core.suspicions import SuspicionTable
+from detectors.core.thresholds import HINDSIGHT
 from detectors.inspect.context import Context
 from detectors.inspect.findings import EvidenceLine, Finding, finding
 from outrider.catalogue import FAULTS, RESPONSES, Culprit, Response
@@ -138,7 +139,7 @@ class StepLines:
         job = Job(job=self._job, slots=tuple(seats))
         self._size = len(seats)
         self._cluster = ClusterState(Fleet(jobs=(job,)))
-        self._suspicions = SuspicionTable(_WITNESS, math.inf, hindsight=True)
+        self._suspicions = SuspicionTable(_WITNESS, math.inf, HINDSIGHT)
         self._rules = StepRules(RuleContext(self._cluster, self._suspicions, Policy()))
         self._votes: dict[str, Vote] = {}
         self._evidence: dict[float, EvidenceLine] = {}
