@@ -76,10 +76,10 @@ def inspect(
     """Find incidents in logs, dumps, metrics pages and traces.
 
     FILES are files, folders or - for standard input; files packed with gzip, bzip2, xz or zstd are
-    read directly. Section
-    [catalogue] of the configuration overrides error codes. The exit status is 1 if a finding needs
-    an operator or an action, 0 if none does, and 2 if a file cannot be read or is not understood,
-    so that the answer is at most a weak guess.
+    read directly. Section [catalogue] of the configuration overrides error codes, and [detection]
+    sets the limits for GPUs, loss and pace. The exit status is 1 if a finding needs an operator or
+    an action, 0 if none does, and 2 if a file cannot be read or is not understood, so that the
+    answer is at most a weak guess.
     Lines that report something serious but cannot be read in full count as a finding.
     """
     try:
@@ -107,9 +107,12 @@ def _inspect(
     context = load_context(context_file, warn)
     if config is not None:
         from outrider.config.catalogue import CatalogueSection
-        from outrider.config.site import read_config
+        from outrider.config.site import read_config, site_policy
 
-        context = replace(context, overrides=read_config(config).get(CatalogueSection))
+        site = read_config(config)
+        context = replace(
+            context, overrides=site.get(CatalogueSection), reading_limits=site_policy(site)
+        )
     groups, is_complete = _open_by_kind(_find_files(files), kind)
     opened = [source for sources in groups.values() for source in sources]
     with _progress(groups) as progress:

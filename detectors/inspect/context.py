@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from outrider.config.catalogue import CatalogueSection
+from outrider.config.detection import ReadingLimits
 from outrider.errors import InputError
 from outrider.signals import Subject
 from outrider.unknown_keys import Note, Shape, UnknownKeys, quiet, unknown_keys
@@ -105,6 +106,8 @@ class Context:
     expected_gpus: int | None = None
     #: the site's overrides of the catalogue's codes
     overrides: CatalogueSection | None = None
+    #: the site's limits for GPUs, loss and pace
+    reading_limits: ReadingLimits = field(default_factory=ReadingLimits)
 
     @property
     def no_job(self) -> bool:

@@ -70,9 +70,8 @@ class Recording:
         self.context = context
         self.nodes = [node or UNNAMED_NODE for node in nodes]
         # Without actions: one would take the machine out of service, and hide what follows.
-        self._replay = Replay(
-            self._fleet(), Policy(mode="observe"), CodeBook(context.overrides), hindsight=True
-        )
+        policy = Policy(mode="observe").with_limits(context.reading_limits)
+        self._replay = Replay(self._fleet(), policy, CodeBook(context.overrides), hindsight=True)
         self._changes: dict[str, IncidentChange] = {}
         #: Moment of a signal -> the signal, and the line that it comes from.
         self._lines: dict[float, tuple[Signal, EvidenceLine]] = {}

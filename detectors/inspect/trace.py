@@ -37,7 +37,8 @@ def _analyze_one(source: Source, context: Context) -> list[Finding]:
     if head is None:
         raise InputError("is empty", file=source.name)
     fleet = known_fleet(read_header(head[1], source.name, head[0], source.note), context)
-    run = Replay(fleet, Policy(mode="act"), CodeBook(context.overrides))
+    policy = Policy(mode="act").with_limits(context.reading_limits)
+    run = Replay(fleet, policy, CodeBook(context.overrides))
     lines = _EvidenceLines(source.file)
     newest: dict[str, IncidentChange] = {}
     #: Incidents with an action refused because of maintenance, and with any other action.

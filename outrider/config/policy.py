@@ -9,7 +9,7 @@ from typing import Literal
 import msgspec
 
 from outrider.catalogue.faults import FAULTS
-from outrider.config.detection import DetectionSection, check_positive
+from outrider.config.detection import DetectionSection, ReadingLimits, check_positive
 from outrider.errors import InputError
 
 Mode = Literal["observe", "advise", "act"]
@@ -184,6 +184,11 @@ class PolicySection(DetectionSection, frozen=True, kw_only=True, forbid_unknown_
                 raise InputError("is set to another value in [policy]", key=f"detection.{name}")
             changed[name] = there
         return msgspec.structs.replace(self, mode=self.mode or site_mode, **changed)
+
+    def with_limits(self, limits: ReadingLimits) -> "PolicySection":
+        """Return this policy with other limits for readings and figures, and the same time-outs."""
+        changed = {name: getattr(limits, name) for name in ReadingLimits.__struct_fields__}
+        return msgspec.structs.replace(self, **changed)
 
 
 #: The name that the detector's core uses.

@@ -15,6 +15,7 @@ from detectors.core.rules.pcie import CorrectedErrors
 from detectors.core.state import Gpu, GpuIndex
 from outrider.catalogue.codes import recovery_wanted
 from outrider.catalogue.faults import FAULTS
+from outrider.config.detection import ReadingLimits
 from outrider.incidents import Evidence, confirmation
 from outrider.signals import (
     EccPayload,
@@ -54,18 +55,8 @@ NVLINK_ERRORS: Final = 100
 PCIE_REPLAYS_PER_SECOND: Final = 0.5
 PCIE_TIMES_PEERS: Final = 10.0
 
-#: A clock below this share of its peers' under the same load is slow; sound ones differ by a few
-#: percent.
-SLOW_SHARE: Final = 0.85
-#: Below this share the GPU holds up its job more than a restart does.
-VERY_SLOW_SHARE: Final = 0.6
 #: A GPU works from this utilisation on (%); idle ones clock down on purpose.
 BUSY: Final = 50.0
-#: Slowdown of data-centre GPUs begins at 87 C; a GPU this far above its peers is hot before.
-HOT_C: Final = 87.0
-WARM_C: Final = 75.0
-HOTTER_C: Final = 15.0
-MEMORY_HOT_C: Final = 95.0
 #: Words in the reasons for a low clock that mean heat, or lack of power.
 _HEAT: Final = ("thermal", "hw_slowdown", "power_brake")
 _SLOWS_THE_JOB: Final = "throttled_and_slow"
@@ -474,7 +465,8 @@ class GpuHealthRule(Rule):
     def _is_usual(self, card: _Card) -> bool:
         """Return whether a GPU's clock is near that of its peers at the last comparison."""
         usual = self._nodes[card.gpu.node].clock
-        return usual > 0 and SLOW_SHARE * usual <= (card.clock or 0.0) and card.slow == 0
+        least = self.policy.gpu_slow_ratio * usual
+        return usual > 0 and least <= (card.clock or 0.0) and card.slow == 0
 
     def advance(self, now: float) -> None:
         """Compare the GPUs of the nodes whose time has come."""
@@ -499,13 +491,13 @@ class GpuHealthRule(Rule):
         card.compared_t = card.seen_t
         usual = median(peer.clock or 0.0 for peer in working) if len(working) >= 2 else 0.0
         share = (card.clock or 0.0) / usual if usual and card.works() else 1.0
-        if share >= SLOW_SHARE:
+        if share >= self.policy.gpu_slow_ratio:
             if card.slow:
                 card.slow = 0
                 self._clear("gpu.slow", card.gpu, now, "it runs as fast as its peers again")
             return
         card.slow += 1
-        is_hot = _is_hot(card, working)
+        is_hot = _is_hot(card, working, self.policy)
         if card.slow < self.thresholds.gpu_readings or (card.hot and card.braked and not is_hot):
             return
         text = f"its clock is at {share:.0%} of its peers'"
@@ -519,7 +511,9 @@ class GpuHealthRule(Rule):
         limit = card.power_limit
         if limit and limits and limit < 0.95 * median(limits):
             text += f"; its power limit is {limit:.0f} W, its peers' {median(limits):.0f} W"
-        response = self._slowdown_response("gpu.slow", card, is_severe=share < VERY_SLOW_SHARE)
+        response = self._slowdown_response(
+            "gpu.slow", card, is_severe=share < self.policy.gpu_very_slow_ratio
+        )
         piece = confirmation(now, "gpu_state", card.gpu.subject(), text)
         self._put_shared("gpu.slow", card.gpu, now, piece, text, "slow_clock", response)
 
@@ -738,11 +732,14 @@ def _median(values: Iterable[float]) -> float:
     return median(known) if known else 0.0
 
 
-def _is_hot(card: _Card, peers: list[_Card]) -> bool:
+def _is_hot(card: _Card, peers: list[_Card], limits: ReadingLimits) -> bool:
     """Return whether a GPU is hot by itself, or far above its peers."""
     temps = [peer.temp for peer in peers if peer.temp is not None]
-    limit = min(HOT_C, max(WARM_C, median(temps) + HOTTER_C)) if temps else HOT_C
-    return (card.temp or 0.0) >= limit or (card.memory_temp or 0.0) >= MEMORY_HOT_C
+    limit = limits.gpu_hot_celsius
+    if temps:
+        above_peers = median(temps) + limits.gpu_above_peers_celsius
+        limit = min(limit, max(limits.gpu_warm_celsius, above_peers))
+    return (card.temp or 0.0) >= limit or (card.memory_temp or 0.0) >= limits.gpu_memory_hot_celsius
 
 
 def _spin_text(spinning: int) -> str:

@@ -43,19 +43,15 @@ SCALED_NORM_STEPS = 50
 #: Steps and reports that a job must have before a jump is judged. A log's line may cover a
 #: hundred steps.
 HISTORY_STEPS, HISTORY_REPORTS = 10, 3
-#: How far above its median a loss must be: times the usual change between reports, and share of the
-#: loss itself. The largest jump in the 42 runs is 5.3 changes. With fewer than `SURE_REPORTS` the
-#: usual change is hardly known, so the share is larger.
-SPIKE_CHANGES, SPIKE_SHARE = 10.0, 0.15
-SURE_REPORTS, UNSURE_SHARE = 20, 0.3
+#: With fewer reports the usual change of a loss is hardly known, so a spike must be so many times
+#: as high.
+SURE_REPORTS, UNSURE_TIMES = 20, 2
 #: Losses that make the history, and how often its medians are taken: they move slowly, and cost
 #: more than all the rest.
 WINDOW, REFRESH_REPORTS = 64, 8
-#: A loss that was above its history for so many reports does not come back by itself.
-DIVERGED_REPORTS = 25
-#: Flat against its own history: changes over so many reports that are this share of what they were,
-#: or a spread that is less than this share of the loss itself.
-FLAT_REPORTS, FLAT_SHARE, FLAT_SPREAD = 50, 0.02, 2e-4
+#: Flat against its own history: changes that are this share of what they were, or a spread that is
+#: less than this share of the loss itself.
+FLAT_SHARE, FLAT_SPREAD = 0.02, 2e-4
 #: Fewer ranks that agree are no majority against one.
 REPLICAS_MIN = 4
 #: Steps in which all replicas agreed before one that differs is a fault.
@@ -72,6 +68,8 @@ class _Series:
     """The figures of one attempt of a job."""
 
     incarnation: str
+    #: The newest losses, as many as make a flat one.
+    recent: deque[float]
     first_step: int = -1
     step: int = -1
     #: Losses reported, and the rank that reported the last one.
@@ -95,7 +93,6 @@ class _Series:
     changes: deque[float] = field(default_factory=lambda: deque(maxlen=WINDOW))
     #: No loss below this is a jump.
     calm: float = -math.inf
-    recent: deque[float] = field(default_factory=lambda: deque(maxlen=FLAT_REPORTS))
     first_changes: float | None = None
     #: First step that is not finite, and the rank that reported it; whether another rank had a
     #: finite loss in that step.
@@ -115,6 +112,7 @@ class LossRule:
         self.cluster = context.cluster
         self.suspicions = context.suspicions
         self.thresholds = context.suspicions.thresholds
+        self.policy = context.policy
         self._series: dict[str, _Series] = {}
         #: job -> first spoiled step -> attempts in which it was the first.
         self._spoiled: dict[str, dict[int, set[int]]] = {}
@@ -139,7 +137,8 @@ class LossRule:
         step = signal.value
         series = self._series.get(state.name)
         if series is None or series.incarnation != state.incarnation:
-            series = self._series[state.name] = _Series(state.incarnation)
+            recent = deque[float](maxlen=self.policy.loss_flat_reports)
+            series = self._series[state.name] = _Series(state.incarnation, recent)
         if not isinstance(step, NUMBER):
             return
         has_loss = payload.loss is not UNSET
@@ -316,13 +315,13 @@ class LossRule:
             series.zeros = 0
             if series.nan is not None:
                 self._healed(state, series, now)
-        if above == 0 or above > DIVERGED_REPORTS * 4:
+        if above == 0 or above > self.policy.loss_diverged_reports * 4:
             series.losses.append(loss)
         series.last = loss
         series.recent.append(loss)
         if series.reported % REFRESH_REPORTS == 0 and series.changes:
             middle = _median(series.losses)
-            series.calm = middle + SPIKE_SHARE / 2 * abs(middle)
+            series.calm = middle + self.policy.loss_spike_ratio / 2 * abs(middle)
             self._flat(state, series, now)
 
     def _changes_again(self, state: JobState, series: _Series, now: float) -> None:
@@ -365,7 +364,7 @@ class LossRule:
             return
         if series.first_changes is None and len(series.changes) >= SURE_REPORTS * 2:
             series.first_changes = changes
-        enough = min(FLAT_REPORTS, self.thresholds.flat_reports_max)
+        enough = min(self.policy.loss_flat_reports, self.thresholds.flat_reports_max)
         if len(series.recent) < enough:
             return
         text = ""
@@ -392,10 +391,10 @@ class LossRule:
         if reports < HISTORY_REPORTS or series.step - series.first_step < HISTORY_STEPS:
             return
         middle, changes = _median(series.losses), _median(series.changes)
-        share = SPIKE_SHARE if reports >= SURE_REPORTS else UNSURE_SHARE
-        if loss - middle > SPIKE_CHANGES * changes and loss - middle > share * abs(middle):
+        share = self.policy.loss_spike_ratio * (1 if reports >= SURE_REPORTS else UNSURE_TIMES)
+        if loss - middle > max(self.policy.loss_spike_changes * changes, share * abs(middle)):
             series.above += 1
-            last = min(DIVERGED_REPORTS, self.thresholds.diverged_reports_max)
+            last = min(self.policy.loss_diverged_reports, self.thresholds.diverged_reports_max)
             diverged = series.above >= last
             text = f"the loss is {loss:.4g}, its usual value {middle:.4g}"
             self._suspect(

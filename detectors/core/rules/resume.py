@@ -64,9 +64,9 @@ SAME = 1e-6
 REPORTS_MAX = 1024
 #: Reports before the restored step, and after the resume, whose losses are compared.
 LOSSES_BEFORE, LOSSES_AFTER = 10, 3
-#: How much higher the loss may be after a resume: share of the loss, and times the usual change
-#: between reports.
-LOSS_SHARE, LOSS_CHANGES = 0.2, 8.0
+#: How much higher the loss may be after a resume, in its usual changes between reports; see also
+#: `[detection] resume_loss_ratio`.
+LOSS_CHANGES = 8.0
 #: A learning rate that differs by this factor from the one at the same step follows another
 #: schedule ..
 RATE_FACTOR = 2.0
@@ -109,6 +109,7 @@ class ResumeRule:
         self.cluster = context.cluster
         self.suspicions = context.suspicions
         self.thresholds = context.suspicions.thresholds
+        self.policy = context.policy
         self._histories: dict[str, _History] = {}
 
     def snapshot(self, signal: Signal, payload: SnapshotPayload, now: float) -> None:
@@ -279,7 +280,10 @@ class ResumeRule:
         usual_loss = recent[len(recent) // 2]
         changes = sorted(abs(a - b) for a, b in pairwise(losses[-4 * LOSSES_BEFORE :]))
         loss_now = sorted(history.after)[LOSSES_AFTER // 2]
-        allowed = max(LOSS_SHARE * abs(usual_loss), LOSS_CHANGES * changes[len(changes) // 2])
+        allowed = max(
+            self.policy.resume_loss_ratio * abs(usual_loss),
+            LOSS_CHANGES * changes[len(changes) // 2],
+        )
         if loss_now - usual_loss > allowed:
             text = (
                 f"the loss was about {usual_loss:.4g} before the stop and is about {loss_now:.4g}"

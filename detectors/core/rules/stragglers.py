@@ -13,27 +13,20 @@ from typing import TypeVar
 from detectors.core.rules.base import RuleContext
 from detectors.core.state import JobState
 from detectors.core.window import Median
+from outrider.config.detection import ReadingLimits
 from outrider.incidents import VoteDetails, confirmation
 from outrider.signals import NUMBER, Signal, StepPayload, Subject
 
 #: Steps looked at together, and in how many of them one rank must be the slow one.
 WINDOW, PERSISTENT = 6, 5
-#: By how much a rank's own work must exceed the median rank's: the share, and seconds at the least.
-EXCESS_RATIO, EXCESS_SECONDS = 1.12, 0.02
-#: One series for the whole job: so many steps running above this ratio of the usual step. In 42
-#: public runs of healthy training the longest streak above 1.1 is four steps, above 1.25 two.
-STREAK, STREAK_RATIO = 5, 1.15
-#: .. that together last at least this long: operators are not paged for a job of short steps that a
-#: busy host held up for a second. The fastest of the public runs steps in 5.2 s, so that five slow
-#: steps of it last longer.
-STREAK_SECONDS = 30.0
 #: Steps before a job has a usual step to compare with.
 BASE_STEPS = 20
 #: After so many slow steps the slow pace is the new usual one.
 ADOPT_STEPS = 200
-#: A loader that takes this share of a rank's step, several times that of the others, starves its
-#: rank.
-DATA_SHARE, DATA_TIMES = 0.3, 5.0
+#: A loader starves its rank only if it takes so many times as long as those of the others.
+DATA_TIMES = 5.0
+#: Noise of the time that a rank waits for the others.
+WAIT_SLACK_SECONDS = 0.02
 
 
 T = TypeVar("T", int, str)
@@ -66,6 +59,7 @@ class StragglerRule:
         self.cluster = context.cluster
         self.suspicions = context.suspicions
         self.thresholds = context.suspicions.thresholds
+        self.policy = context.policy
         self._paces: dict[str, _Pace] = {}
 
     def start_over(self, state: JobState) -> None:
@@ -114,10 +108,10 @@ class StragglerRule:
         if pace.step < 0 or (not pace.compute and not pace.wait and not pace.seconds):
             return slow
         if len(pace.compute) >= 3 or len(pace.wait) >= 3:
-            pace.slow.append(_slow_rank(pace.compute, pace.wait, pace.seconds))
+            pace.slow.append(_slow_rank(pace.compute, pace.wait, pace.seconds, self.policy))
             slow = self._rank(state, pace, now)
         if len(pace.data) >= 3:
-            pace.starved.append(_starved_rank(pace.data, pace.seconds))
+            pace.starved.append(_starved_rank(pace.data, pace.seconds, self.policy))
             self._loader(state, pace, now)
         if pace.seconds:
             self._series(state, pace, now)
@@ -190,7 +184,8 @@ class StragglerRule:
 
     def _series(self, state: JobState, pace: _Pace, now: float) -> None:
         usual = pace.base.value
-        if usual is None or len(pace.base) < BASE_STEPS or pace.seconds <= STREAK_RATIO * usual:
+        ratio = self.policy.slow_step_ratio
+        if usual is None or len(pace.base) < BASE_STEPS or pace.seconds <= ratio * usual:
             pace.streak, pace.streak_seconds = 0, 0.0
             pace.base.add(pace.seconds)
             if "series" in pace.suspected:
@@ -203,14 +198,13 @@ class StragglerRule:
             pace.streak, pace.streak_seconds = 0, 0.0
         takes_turns = len({rank for rank in pace.slow if rank is not None}) > 2
         if (
-            pace.streak >= STREAK
-            and pace.streak_seconds >= STREAK_SECONDS
+            pace.streak >= self.policy.slow_steps
+            and pace.streak_seconds >= self.policy.slow_steps_seconds_min
             and not takes_turns
             and "job.straggler" not in pace.suspected
         ):
             text = (
-                f"{pace.streak} steps in a row take more than {STREAK_RATIO} times the usual "
-                f"{usual:.2f} s"
+                f"{pace.streak} steps in a row take more than {ratio} times the usual {usual:.2f} s"
             )
             subject = Subject(job=state.name)
             pace.suspected["series"] = subject
@@ -282,7 +276,9 @@ def _persistent(slow: deque[T | None]) -> T | None:
     return next((one for one in slow if one is not None and slow.count(one) >= PERSISTENT), None)
 
 
-def _slow_rank(compute: dict[int, float], wait: dict[int, float], seconds: float) -> int | None:
+def _slow_rank(
+    compute: dict[int, float], wait: dict[int, float], seconds: float, limits: ReadingLimits
+) -> int | None:
     """Return the rank whose own work is clearly slower than that of all others."""
     own = (
         compute
@@ -292,25 +288,25 @@ def _slow_rank(compute: dict[int, float], wait: dict[int, float], seconds: float
     middle = median(own.values())
     rank = max(own, key=lambda one: (own[one], -one))
     excess = own[rank] - middle
-    if excess < EXCESS_SECONDS or own[rank] < EXCESS_RATIO * middle:
+    if excess < limits.straggler_seconds_min or own[rank] < limits.straggler_ratio * middle:
         return None
     # Who computes long and waits as long as the others was held up by something that held up all.
     if (
         rank in wait
         and len(wait) >= 3
-        and wait[rank] > 0.5 * median(wait.values()) + EXCESS_SECONDS
+        and wait[rank] > 0.5 * median(wait.values()) + WAIT_SLACK_SECONDS
     ):
         return None
     return rank
 
 
-def _starved_rank(data: dict[int, float], seconds: float) -> int | None:
+def _starved_rank(data: dict[int, float], seconds: float, limits: ReadingLimits) -> int | None:
     """Return the rank whose data loader is clearly slower than all others."""
     rank = max(data, key=lambda one: (data[one], -one))
     middle = median(data.values())
     if (
         seconds
-        and data[rank] >= DATA_SHARE * seconds
+        and data[rank] >= limits.data_wait_ratio * seconds
         and data[rank] >= DATA_TIMES * max(middle, 1e-6)
     ):
         return rank

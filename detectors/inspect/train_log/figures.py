@@ -140,7 +140,8 @@ class StepLines:
         self._size = len(seats)
         self._cluster = ClusterState(Fleet(jobs=(job,)))
         self._suspicions = SuspicionTable(_WITNESS, math.inf, HINDSIGHT)
-        self._rules = StepRules(RuleContext(self._cluster, self._suspicions, Policy()))
+        policy = Policy().with_limits(context.reading_limits)
+        self._rules = StepRules(RuleContext(self._cluster, self._suspicions, policy))
         self._votes: dict[str, Vote] = {}
         self._evidence: dict[float, EvidenceLine] = {}
         # A log's lines may have no time: only their order counts, and silence means nothing.
