@@ -162,7 +162,11 @@ class Rule(Events):
             self._deadline.t = min(self._deadline.t, when)
 
     def next_due(self) -> float:
-        """Return when `advance` has something to do; infinity if never."""
+        """Return when `advance` has something to do; infinity if never.
+
+        A rule whose deadline follows from its own tables overrides this in place of calling
+        `wake_at`. It is asked after every signal except heartbeats and steps.
+        """
         return self._due
 
     def advance(self, now: float) -> None:
