@@ -201,6 +201,13 @@ class SuspicionTable:
             known.reason_code = reason_code
             self.dirty[key] = None
 
+    def make_sure(self, key: str) -> None:
+        """End the wait of an open suspicion: this witness would act on it now."""
+        known = self.by_key.get(key)
+        if known is not None and known.verdict is Verdict.FAULTY and not known.sure:
+            known.sure = True
+            self.dirty[key] = None
+
     def abstain(self, abstaining: bool) -> None:
         """Begin or end to abstain from votes on silence, and vote on it again."""
         self.abstaining = abstaining

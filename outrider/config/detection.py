@@ -136,6 +136,12 @@ class DetectionSection(ReadingLimits, frozen=True, kw_only=True, forbid_unknown_
     #: Minimum of the time that `hang_steps` gives, in seconds.
     hang_seconds_min: float = 29.5
 
+    # --- Ranks that end ---
+    #: Seconds for which an exit without a known cause waits for a report of the kernel, such as an
+    #: Xid, in a job under `outrider run`. Such a job restarts on the same nodes at once, so a later
+    #: report costs it a second restart. 0: no wait.
+    exit_wait_seconds: float = 0.2
+
     # --- Votes ---
     #: Seconds until a vote expires. The votes of a witness that has failed end after this time.
     vote_seconds: float = 10.0

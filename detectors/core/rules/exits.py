@@ -3,6 +3,9 @@
 The cause is the rank that ended without reporting an error before. A rank that lost a peer
 (transport error), that its own watchdog aborted (SIGABRT) or that was asked to stop (SIGTERM) is a
 victim: it joins, and opens nothing while the search for the cause is still on.
+
+The kernel's report of why a rank ended may arrive just after the exit. Launchers restart a job on
+the same nodes before it could change that order, so their exits are confirmed a moment later.
 """
 
 from collections.abc import Mapping
@@ -11,7 +14,7 @@ from detectors.core.rules.base import ExitCause, Handler, Rule, RuleContext
 from detectors.core.rules.port_links import PEER_ERROR_SECONDS
 from detectors.core.rules.silent_nodes import SilenceRule
 from detectors.core.state import JobState
-from outrider.incidents import Evidence, StopKind, VoteDetails, confirmation
+from outrider.incidents import Evidence, StopKind, VoteDetails, confirmation, vote_key
 from outrider.signals import (
     CollectiveErrorPayload,
     CollectiveTimeoutPayload,
@@ -68,6 +71,8 @@ class ExitRule(Rule):
         self._waiting: dict[str, tuple[float, int, int, float]] = {}
         #: job -> (rank, code, when to look): an exit whose node's port may turn out to be down.
         self._open: dict[str, tuple[int, int, float]] = {}
+        #: Key of a suspected exit -> until when a report of the kernel is awaited.
+        self._unsure: dict[str, float] = {}
 
     def reads(self) -> Mapping[str, Handler]:
         return {
@@ -223,6 +228,10 @@ class ExitRule(Rule):
 
     def advance(self, now: float) -> None:
         """Report victims without a known cause, and exits on nodes with a port that is down."""
+        for key, due in list(self._unsure.items()):
+            if now >= due:
+                del self._unsure[key]
+                self.suspicions.make_sure(key)
         for name, (rank, code, due) in sorted(self._open.items()):
             if now >= due:
                 del self._open[name]
@@ -260,12 +269,13 @@ class ExitRule(Rule):
 
     def next_due(self) -> float:
         """Return when `advance` has something to do. It is called after almost every signal."""
-        if not self._waiting and not self._open:
+        if not (self._waiting or self._open or self._unsure):
             return float("inf")
         return min(
             [
                 *(one[-1] for one in self._waiting.values()),
                 *(one[-1] for one in self._open.values()),
+                *self._unsure.values(),
             ],
             default=float("inf"),
         )
@@ -334,6 +344,7 @@ class ExitRule(Rule):
             key_subject=Subject(job=state.name, rank=rank),
             now=now,
             incarnation=state.incarnation,
+            sure=fault != "job.rank_exit" or not self._awaits_kernel(state, rank, now),
             decisive=True,
             reason=text,
             reason_code=reason_code,
@@ -346,6 +357,16 @@ class ExitRule(Rule):
             ),
             evidence=(*more, _evidence(now, state.name, rank, text)),
         )
+
+    def _awaits_kernel(self, state: JobState, rank: int, now: float) -> bool:
+        """Return whether the kernel may yet report why a rank ended; if so, note until when."""
+        if not state.job.launcher:
+            return False
+        key = vote_key("job.rank_exit", Subject(job=state.name, rank=rank), state.incarnation)
+        until = state.exits.get(rank, (0, now))[1] + self.policy.exit_wait_seconds
+        if key not in self.suspicions.by_key and now < until:  # a repeated report does not wait
+            self._unsure[key] = until
+        return key in self._unsure
 
 
 def _outcome(state: JobState) -> StopKind:
