@@ -132,7 +132,7 @@ class Engine:
         due = min(self.rules.next_due(), self.suspicions.due, self._views.next_due())
         if self.suspicions.abstaining:
             due = min(due, self._abstain_until)
-        self._deadline.t = max(due, 0.0)
+        self._deadline.t = due if due > 0.0 else 0.0
 
     def _out(self, now: float) -> list[Decision]:
         decisions: list[Decision] = [*self.suspicions.changed(now), *self._requests]

@@ -59,7 +59,8 @@ class RuleList(Events):
     def advance(self, now: float) -> None:
         """Run every rule that is due."""
         for rule in self._timed:
-            rule.run_if_due(now)
+            if now >= rule.next_due():
+                rule.on_deadline(now)
 
     def next_due(self) -> float:
         """Return when `advance` has something to do."""

@@ -120,14 +120,14 @@ def test_each_series_of_silences_is_reported_once_and_ends_after_a_calm(
         back = now + silent
         away["n3"] = silent
         while (due := rule.next_due()) <= back:
-            rule.run_if_due(due)
+            rule.on_deadline(due)
         now = back
         rule.node_returned("n3", now)
         away.clear()
         returns.append(now)
         end = now + between
         while (due := rule.next_due()) <= end:
-            rule.run_if_due(due)
+            rule.on_deadline(due)
             found = docket.find("node.unstable", Subject(node="n3"))
             if found is not None and found.verdict is Verdict.FAULTY:
                 assert len([when for when in returns if due - when <= 4 * 3600.0]) >= 3

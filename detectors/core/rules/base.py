@@ -172,11 +172,10 @@ class Rule(Events):
     def advance(self, now: float) -> None:
         """Do what is due. The deadline is cleared before: call `wake_at` for the next one."""
 
-    def run_if_due(self, now: float) -> None:
-        """Call `advance` if its time has come."""
-        if now >= self.next_due():
-            self._due = inf
-            self.advance(now)
+    def on_deadline(self, now: float) -> None:
+        """Clear the deadline, which has come, and call `advance`."""
+        self._due = inf
+        self.advance(now)
 
     # --- the witness itself ---
 

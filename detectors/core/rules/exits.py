@@ -9,6 +9,7 @@ the same nodes before it could change that order, so their exits are confirmed a
 """
 
 from collections.abc import Mapping
+from math import inf
 
 from detectors.core.rules.base import ExitCause, Handler, Rule, RuleContext
 from detectors.core.rules.port_links import PEER_ERROR_SECONDS
@@ -270,14 +271,14 @@ class ExitRule(Rule):
     def next_due(self) -> float:
         """Return when `advance` has something to do. It is called after almost every signal."""
         if not (self._waiting or self._open or self._unsure):
-            return float("inf")
+            return inf
         return min(
             [
                 *(one[-1] for one in self._waiting.values()),
                 *(one[-1] for one in self._open.values()),
                 *self._unsure.values(),
             ],
-            default=float("inf"),
+            default=inf,
         )
 
     def _planned(self, state: JobState, reason: str, now: float) -> None:

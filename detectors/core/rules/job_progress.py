@@ -40,7 +40,8 @@ class JobProgressRule(Rule):
     def _phase(self, signal: Signal, payload: PhasePayload, now: float) -> None:
         if (state := self.cluster.phase(signal, payload, now)) is not None:
             self.rules.phase_reported(state, now)
-            self._announce_attempts(now)
+            if self._restarted:
+                self._announce_attempts(now)
 
     def _job(self, signal: Signal, payload: JobPayload, now: float) -> None:
         if (state := self.cluster.update_job(signal, payload, now)) is not None:

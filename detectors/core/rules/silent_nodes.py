@@ -9,6 +9,7 @@ from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from heapq import heappop, heappush
+from math import inf
 
 from detectors.core.common_cause import most_reported
 from detectors.core.rules.base import Handler, LateNode, Rule, RuleContext
@@ -492,7 +493,8 @@ class SilenceRule(Rule):
             self._job_progressed(state, now)
 
     def phase_reported(self, state: JobState, now: float) -> None:
-        self._job_progressed(state, now)
+        if self.cases:
+            self._job_progressed(state, now)
 
     def _job_progressed(self, state: JobState, now: float) -> None:
         """Judge the silent nodes of a job again after it made progress."""
@@ -526,7 +528,7 @@ class SilenceRule(Rule):
 
     def next_due(self) -> float:
         """Return when `advance` has something to do; infinity if never."""
-        return self._checks[0][0] if self._checks else float("inf")
+        return self._checks[0][0] if self._checks else inf
 
     def _set_due(self, case: Case, now: float) -> None:
         """Schedule the next time at which the verdict may change without a signal."""
