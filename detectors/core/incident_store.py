@@ -291,14 +291,14 @@ class IncidentStore:
                 return other
         return None
 
-    def _replaced_by(self, vote: Vote | None) -> set[str]:
-        """Return the ids of incidents whose own votes this one replaces."""
+    def _replaced_by(self, vote: Vote | None) -> list[str]:
+        """Return the ids of incidents whose own votes this one replaces, in the vote's order."""
         keys = vote.replaces() if vote is not None else ()
-        return {
+        return [
             incident.id
             for key in keys
             if (incident := self.of_key(key)) is not None and incident.keys[0] == key
-        }
+        ]
 
     def _explains(self, cause: Incident, effect: Incident) -> bool:
         return (explains_in_record if self.thresholds.counts_parts else explains)(cause, effect)

@@ -1,7 +1,11 @@
 """Alarms of optical modules, and uncorrectable blocks: operators are paged, jobs go on."""
 
+from itertools import permutations
+
 import pytest
-from core_cluster import Cluster
+from core_cluster import WITNESSES, Cluster
+
+from outrider.fleet import Fleet, Node
 
 
 def test_module_alarm_degrades_the_nic_until_it_is_cleared() -> None:
@@ -154,3 +158,17 @@ def test_ignores_malformed_alarms() -> None:
         )
     cluster.run(5.0)
     assert cluster.confirmed() == []
+
+
+@pytest.mark.parametrize("names", list(permutations(("n1", "n2", "n3"))))
+def test_incidents_of_ports_give_way_to_their_leaf_in_a_fixed_order(names: tuple[str, ...]) -> None:
+    """A replay must not depend on the hash seed of the process that runs it."""
+    nodes = tuple(Node(node=name, nics={"mlx5_0": "leaf-0"}) for name in names)
+    cluster = Cluster(Fleet(nodes=nodes, witnesses=WITNESSES))
+    cluster.stepping = False
+    for reading in range(3):
+        cluster.run(10.0)
+        for name in names:
+            data = {"link_error_recovery": 5 * reading}
+            cluster.signal("port_counters", node=name, nic="mlx5_0", port="1", data=data)
+    assert [one.subject.node for one in cluster.changes("resolved")] == list(names[:2])
