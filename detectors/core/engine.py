@@ -105,7 +105,8 @@ class Engine:
         decisions: list[Decision] = []
         if now >= self.suspicions.due:
             decisions += self.suspicions.votes(now)
-        decisions += self._out(now)
+        if self.suspicions.dirty or self._requests:
+            decisions += self._out(now)
         decisions += self._views.on_time(decisions, now)
         self._set_deadline()
         return decisions

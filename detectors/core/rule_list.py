@@ -33,7 +33,9 @@ class RuleList(Events):
             first_for_exits: rules that are asked about an exit before the others, in this order.
         """
         self._all = tuple(rules)
-        self._timed = _overriding("advance", [*first_in_time, *rules])
+        # Bound once: looking a method up on objects of many classes costs as much as the call.
+        timed = _overriding("advance", [*first_in_time, *rules])
+        self._timers = tuple((rule.next_due, rule.on_deadline) for rule in timed)
         self._for_exits = tuple(dict.fromkeys([*first_for_exits, *rules]))
         # These events are too frequent to call rules that do nothing with them.
         self._for_phases = _overriding("phase_reported", rules)
@@ -58,15 +60,15 @@ class RuleList(Events):
 
     def advance(self, now: float) -> None:
         """Run every rule that is due."""
-        for rule in self._timed:
-            if now >= rule.next_due():
-                rule.on_deadline(now)
+        for next_due, on_deadline in self._timers:
+            if now >= next_due():
+                on_deadline(now)
 
     def next_due(self) -> float:
         """Return when `advance` has something to do."""
         earliest = inf
-        for rule in self._timed:
-            if (due := rule.next_due()) < earliest:  # `min` costs three times as much
+        for next_due, _ in self._timers:
+            if (due := next_due()) < earliest:  # `min` costs three times as much
                 earliest = due
         return earliest
 
