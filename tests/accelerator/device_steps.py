@@ -1,0 +1,37 @@
+"""Small tools of the simulated device's tests."""
+
+import threading
+import time
+from collections import Counter
+from collections.abc import Callable
+from concurrent.futures import Future
+from typing import Any
+
+from drills.accelerator.runtime import HostWait
+
+DEVICE = "simulated"
+
+
+def in_thread(function: Callable[[], Any], name: str = "other") -> "Future[Any]":
+    """Call a function on a new thread."""
+    result: Future[Any] = Future()
+
+    def run() -> None:
+        try:
+            result.set_result(function())
+        except BaseException as error:
+            result.set_exception(error)
+
+    threading.Thread(target=run, name=name, daemon=True).start()
+    return result
+
+
+def eventually(condition: Callable[[], object]) -> None:
+    """Wait for another thread. The test's process is ended if that takes for ever."""
+    while not condition():
+        time.sleep(0.001)
+
+
+def causes(waits: Counter[HostWait], thread: str = "MainThread") -> Counter[str]:
+    """Return how often a thread has waited, by cause."""
+    return Counter(one.cause for one in waits.elements() if one.thread == thread)
