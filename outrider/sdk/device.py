@@ -1,16 +1,23 @@
-"""Copies of tensors into the copy area: directly on the CPU, on CUDA by a separate stream.
+"""Copies of tensors into the copy area: directly on the CPU, on a GPU by a separate stream.
 
-On CUDA the training thread runs ahead of the device: a step that Python calls finished may still
-wait behind a hung collective. An event recorded at the end of each step shows it; only when the
-event has passed does memory hold that step. The copy uses a non-blocking stream of high priority
-and host memory that was pinned when the area was opened. So at the moment of a fault nothing is
-allocated, and nothing waits for the device as a whole, which would hang together with it.
+The training thread runs ahead of a GPU: a step that Python calls finished may still wait behind a
+hung collective. An event recorded at the end of each step shows it; only when the event has passed
+does memory hold that step. The copy uses a non-blocking stream of high priority, and host memory
+that is pinned when the area is opened. Nothing waits for the device as a whole, which would hang
+together with it.
 Source: CUDA C++ Programming Guide, sections "Streams" and "Page-Locked Host Memory".
+
+Every call names its device, because a new thread is on device 0 and would open a context there. The
+calls are those of `torch.get_device_module`, which all supported versions of torch have.
 """
 
 import contextlib
 import ctypes
+import mmap
+import queue
+import threading
 import time
+import weakref
 from collections.abc import Iterable, Iterator
 from typing import Any, Final, Protocol
 
@@ -20,6 +27,13 @@ from outrider.snapshots.errors import SnapshotError
 
 #: A copy that takes longer is abandoned: the device is not responding. 64 GB at 10 GB/s take 6 s.
 _COPY_SECONDS_MAX: Final = 30.0
+#: Copies go on without pinned memory if pinning takes longer: it may wait for a hung device.
+_PIN_SECONDS_MAX: Final = 30.0
+#: `cudaHostRegisterPortable`: the memory is pinned for all devices of the process.
+_PORTABLE: Final = 1
+#: Tensors on `meta` have no memory yet, and so do not decide where the state is.
+_WITHOUT_STREAMS: Final = ("cpu", "meta")
+_MODULE_CALLS: Final = ("Event", "Stream", "current_stream", "device", "stream")
 
 
 class CopyDevice(Protocol):
@@ -58,8 +72,25 @@ class CopyDevice(Protocol):
 
 
 def device_of(tensors: Iterable[Any]) -> CopyDevice:
-    """Return the device that holds the job's tensors."""
-    return CudaDevice() if any(tensor.is_cuda for tensor in tensors) else CpuDevice()
+    """Return the device that holds the job's tensors.
+
+    Raises:
+        SnapshotError: the SDK cannot tell when this kind of device has finished a step.
+    """
+    devices = {one.device for one in tensors if one.device.type not in _WITHOUT_STREAMS}
+    if not devices:
+        return CpuDevice()
+    import torch
+
+    kinds = sorted({one.type for one in devices})
+    module = None
+    with contextlib.suppress(RuntimeError):  # torch has no module for this kind
+        module = torch.get_device_module(kinds[0])
+    if len(kinds) > 1 or not all(hasattr(module, name) for name in _MODULE_CALLS):
+        raise SnapshotError(
+            f"the model is on {' and '.join(kinds)}, where the end of a step cannot be seen"
+        )
+    return StreamDevice(module, sorted(devices, key=lambda one: one.index))
 
 
 class CpuDevice:
@@ -93,59 +124,133 @@ class CpuDevice:
         return None
 
 
-class CudaDevice:
-    """One CUDA device: the current one of the thread that attaches."""
+class _CopyStream:
+    """The SDK's stream on one device, and the events that order it with the training."""
 
-    def __init__(self) -> None:
-        import torch
-
-        self._cuda = torch.cuda
-        self._index = torch.cuda.current_device()
-        self._stream = torch.cuda.Stream(self._index, priority=-1)
-        self._ended: Any = torch.cuda.Event()
-        self._copied: Any = torch.cuda.Event()
-        self._ended.record()
+    def __init__(self, module: Any, device: Any) -> None:
+        self._module = module
+        self._index: int = device.index
+        with module.device(self._index):
+            self._stream = module.Stream(self._index, priority=-1)
+            self.ended = module.Event()
+            self.copied = module.Event()
+        self.step_ended()
 
     def step_ended(self) -> None:
-        self._ended.record(self._cuda.current_stream(self._index))
+        self.ended.record(self._module.current_stream(self._index))
+
+    def has_passed(self, event: Any) -> bool:
+        with self._module.device(self._index):
+            return bool(event.query())
+
+    @contextlib.contextmanager
+    def as_current(self) -> Iterator[None]:
+        # The device first: a stream's context sets the device that it has found again at its end.
+        with self._module.device(self._index), self._module.stream(self._stream):
+            yield
+
+    def begin_copy(self) -> None:
+        self._stream.wait_event(self.ended)
+
+    def end_copy(self) -> None:
+        self.copied.record(self._stream)
+
+    def order_after_copy(self) -> None:
+        self._module.current_stream(self._index).wait_event(self.copied)
+
+
+class StreamDevice:
+    """The GPUs, or other accelerators with streams and events, that hold the job's tensors."""
+
+    def __init__(self, module: Any, devices: Iterable[Any]) -> None:
+        self._module = module
+        self._streams = {one: _CopyStream(module, one) for one in devices}
+
+    def step_ended(self) -> None:
+        for stream in self._streams.values():
+            stream.step_ended()
 
     def settled(self) -> bool:
         with _device_errors():
-            return bool(self._ended.query())
+            return all(one.has_passed(one.ended) for one in self._streams.values())
 
     def prepare(self, area: CopyArea) -> None:
-        address = ctypes.addressof(ctypes.c_char.from_buffer(area.memory))
-        code = int(self._cuda.cudart().cudaHostRegister(address, len(area.memory), 0))
-        if code != 0:
-            warn_once(
-                "pinned",
-                f"the copy area could not be pinned (CUDA error {code}): copies will be slower",
-            )
+        """Pin the area for as long as it is referred to."""
+        if why := _pin(self._module, next(iter(self._streams)).index, area):
+            warn_once("pinned", f"the copy area could not be pinned ({why}): copies will be slower")
 
     @contextlib.contextmanager
     def reading(self) -> Iterator[None]:
-        """Wait for the SDK's own stream only; the default stream may hang."""
-        with _device_errors(), self._cuda.device(self._index), self._cuda.stream(self._stream):
+        """Wait for the SDK's own streams only; the training's may hang."""
+        with _device_errors(), contextlib.ExitStack() as stack:
+            for stream in self._streams.values():
+                stack.enter_context(stream.as_current())
             yield
 
     def launch(self, pairs: Iterable[tuple[Any, Any]]) -> None:
-        with self.reading():
-            self._stream.wait_event(self._ended)
-            for target, source in pairs:
-                target.copy_(source, non_blocking=source.is_cuda)
-            self._copied.record(self._stream)
+        import torch
+
+        with self.reading(), torch.no_grad():
+            for stream in self._streams.values():
+                stream.begin_copy()
+            try:
+                for target, source in pairs:
+                    if not source.is_cpu and source.device not in self._streams:
+                        raise SnapshotError(
+                            f"a tensor is on {source.device}, where the model was not at `attach`"
+                        )
+                    target.copy_(source, non_blocking=not source.is_cpu)
+            finally:
+                for stream in self._streams.values():
+                    stream.end_copy()
 
     def order_after_copy(self) -> None:
         """Let the device wait, not Python, which may run ahead."""
-        self._cuda.current_stream(self._index).wait_event(self._copied)
+        for stream in self._streams.values():
+            stream.order_after_copy()
 
     def finish(self) -> None:
         with _device_errors():
             deadline = time.monotonic() + _COPY_SECONDS_MAX
-            while not self._copied.query():
+            while not all(one.has_passed(one.copied) for one in self._streams.values()):
                 if time.monotonic() > deadline:
                     raise SnapshotError("the device is not responding: the copy was abandoned")
                 time.sleep(0.001)
+
+
+def _pin(module: Any, index: int, area: CopyArea) -> str:
+    """Pin an area until it is dropped. Return why that failed; empty: it did not.
+
+    A thread of its own makes both calls. A failed call stays the last error of its thread, whose
+    next kernel launch would raise it; and the thread that drops the area must not wait for a GPU.
+    torch has no device-neutral call that pins existing memory.
+    """
+    if not hasattr(module, "cudart"):
+        return "this kind of device has no call for it"
+    answer: queue.SimpleQueue[str] = queue.SimpleQueue()
+    dropped: queue.SimpleQueue[None] = queue.SimpleQueue()
+
+    def keep_pinned(memory: mmap.mmap) -> None:
+        """Hold the mapping, or later memory at its address would count as pinned."""
+        try:
+            address = ctypes.addressof(ctypes.c_char.from_buffer(memory))
+            with module.device(index):
+                code = int(module.cudart().cudaHostRegister(address, len(memory), _PORTABLE))
+                answer.put(f"error {code} of the device" if code else "")
+                if not code:
+                    dropped.get()
+                    module.cudart().cudaHostUnregister(address)
+        except Exception as error:  # monitoring must not stop the training
+            answer.put(repr(error))
+
+    weakref.finalize(area, dropped.put, None).atexit = False
+    threading.Thread(
+        target=keep_pinned, args=(area.memory,), name="outrider-pinned", daemon=True
+    ).start()
+    try:
+        return answer.get(timeout=_PIN_SECONDS_MAX)
+    except queue.Empty:
+        return f"the device has not answered in {_PIN_SECONDS_MAX:.0f} s"
 
 
 @contextlib.contextmanager
