@@ -53,24 +53,25 @@ def split(kind: ParallelKind, model: nn.Module) -> ParallelModel:
     """
     rank = dist.get_rank()
     world = dist.get_world_size()
+    device = next(model.parameters()).device
     match kind:
         case "ddp":
             module = nn.parallel.DistributedDataParallel(model)
             return ParallelModel(module, _plain(module), rank, world)
         case "fsdp2":
-            mesh = dist.init_device_mesh("cpu", (world,))
+            mesh = dist.init_device_mesh(device.type, (world,))
             return ParallelModel(_shard(model, mesh), _plain(model), rank, world)
         case "hsdp":
             mesh = dist.init_device_mesh(
-                "cpu", (world // _SPLIT, _SPLIT), mesh_dim_names=("replicate", "shard")
+                device.type, (world // _SPLIT, _SPLIT), mesh_dim_names=("replicate", "shard")
             )
             return ParallelModel(_shard(model, mesh), _plain(model), rank, world)
         case "tp":
-            mesh = dist.init_device_mesh("cpu", (world,))
+            mesh = dist.init_device_mesh(device.type, (world,))
             return ParallelModel(_split_layers(model, mesh), _plain(model), 0, 1)
         case "fsdp2-tp":
             mesh = dist.init_device_mesh(
-                "cpu", (world // _SPLIT, _SPLIT), mesh_dim_names=("data", "tensor")
+                device.type, (world // _SPLIT, _SPLIT), mesh_dim_names=("data", "tensor")
             )
             _shard(_split_layers(model, mesh["tensor"]), mesh["data"])
             return ParallelModel(model, _plain(model), rank // _SPLIT, world // _SPLIT)
@@ -79,23 +80,35 @@ def split(kind: ParallelKind, model: nn.Module) -> ParallelModel:
 
 
 def clip(module: nn.Module, limit: float) -> float:
-    """Clip the gradients of plain and sharded parameters together; return their norm.
-
-    Written with local tensors: operations on DTensors take most of a small step's time.
-    """
+    """Clip the gradients of plain and sharded parameters together; return their norm."""
     gradients = [one.grad for one in module.parameters() if one.grad is not None]
-    total = torch.zeros((), dtype=torch.float64)
+    norm = math.sqrt(_sum_of_squares(module, gradients))
+    if norm > limit:
+        for gradient in gradients:
+            _local(gradient).mul_(limit / norm)
+    return norm
+
+
+def clip_without_reading(module: nn.Module, limit: float) -> torch.Tensor:
+    """Give the results of `clip` without making the host wait for the device."""
+    gradients = [one.grad for one in module.parameters() if one.grad is not None]
+    norm = _sum_of_squares(module, gradients).sqrt()
+    factor = torch.where(norm > limit, torch.full_like(norm, limit) / norm, 1.0)
+    for gradient in gradients:
+        _local(gradient).mul_(factor)
+    return norm
+
+
+def _sum_of_squares(module: nn.Module, gradients: list[Any]) -> torch.Tensor:
+    """Sum over local tensors: operations on DTensors take most of a small step's time."""
+    total = torch.zeros((), dtype=torch.float64, device=next(module.parameters()).device)
     is_sharded = any(hasattr(one, "to_local") for one in gradients)
     for gradient in gradients:
         copies = _copies(gradient) if is_sharded else 1.0
         total += _local(gradient).double().square().sum() / copies
     if is_sharded:
         dist.all_reduce(total)
-    norm = math.sqrt(total)
-    if norm > limit:
-        for gradient in gradients:
-            _local(gradient).mul_(limit / norm)
-    return norm
+    return total
 
 
 def _local(gradient: Any) -> torch.Tensor:
@@ -163,7 +176,7 @@ class _Stage(nn.Module):  # type: ignore[misc]
     def forward(self, x: torch.Tensor) -> torch.Tensor:
         """Return activations of the first stage, characters' scores of the last."""
         if self._is_first:
-            positions = torch.arange(x.shape[1])
+            positions = torch.arange(x.shape[1], device=x.device)
             x = self.character_embedding(x) + self.position_embedding(positions)
         for index in self._own:
             x = getattr(self.blocks, str(index))(x)
@@ -177,13 +190,12 @@ def _pipeline(model: nn.Module, rank: int, world: int) -> ParallelModel:
     """
     from torch.distributed.pipelining import PipelineStage, ScheduleGPipe
 
+    device = next(model.parameters()).device
     replicas = world // _SPLIT
-    mesh = dist.init_device_mesh("cpu", (_SPLIT, replicas), mesh_dim_names=("stage", "data"))
+    mesh = dist.init_device_mesh(device.type, (_SPLIT, replicas), mesh_dim_names=("stage", "data"))
     number = rank // replicas
     module = _Stage(model, number)
-    stage = PipelineStage(
-        module, number, _SPLIT, torch.device("cpu"), group=mesh.get_group("stage")
-    )
+    stage = PipelineStage(module, number, _SPLIT, device, group=mesh.get_group("stage"))
 
     def loss_of(scores: torch.Tensor, targets: torch.Tensor) -> torch.Tensor:
         return nn.functional.cross_entropy(scores.flatten(0, 1), targets.flatten())
@@ -200,7 +212,7 @@ def _pipeline(model: nn.Module, rank: int, world: int) -> ParallelModel:
         for parameter in module.parameters():
             dist.all_reduce(parameter.grad, group=data)
             parameter.grad /= replicas
-        loss = torch.stack(losses).mean().detach() if losses else torch.zeros(())
+        loss = torch.stack(losses).mean().detach() if losses else torch.zeros((), device=device)
         dist.all_reduce(loss, group=mesh.get_group("stage"))
         return loss
 

@@ -12,6 +12,8 @@ Environment: `RANK WORLD_SIZE MASTER_ADDR MASTER_PORT OUTRIDER_*` as usual, and
 | `DRILL_PACE` | shortest time of a step, seconds (0) |
 | `DRILL_SAVE_EVERY` | steps between periodic snapshots; 0: none (50) |
 | `DRILL_PARALLEL` | how the model is split over the ranks (`ddp`; see `drills.job.parallel`) |
+| `DRILL_DEVICE` | `cpu`, or `simulated`: the accelerator of `drills.accelerator` (`cpu`) |
+| `DRILL_READ` | whether loss and norm are read `before` or `after` the optimizer (`before`) |
 | `DRILL_SUBMISSION` | how often the job was submitted before; if set, each start is recorded |
 | `DRILL_CONTROL` | folder with orders of a campaign (`drills.job.control`; default: none) |
 | `DRILL_PG_TIMEOUT` | time-out of collectives, seconds (120) |
@@ -22,6 +24,7 @@ which would change that order in the first step after a resume; so every run beg
 whose gradients are discarded.
 """
 
+import functools
 import hashlib
 import ipaddress
 import json
@@ -42,7 +45,7 @@ import torch.distributed as dist
 from torch import nn
 
 import outrider
-from drills.job import parallel
+from drills.job import devices, parallel
 from drills.job.control import STARTS, STARTS_IN_SUBMISSION, ScriptControl, ScriptFault, StartedRank
 
 #: Name of the backend that binds gloo to an address.
@@ -76,13 +79,16 @@ def join_process_group(env: Mapping[str, str], timeout_seconds: float) -> None:
 
     Args:
         env: `RANK WORLD_SIZE MASTER_ADDR MASTER_PORT`, and `DRILL_ADDRESS`: the address to bind to
-            (default: gloo's choice).
+            (default: gloo's choice). With `DRILL_DEVICE=simulated` gloo works beneath the device.
         timeout_seconds: of joining and of every collective; long, so that a rank whose peer is lost
             hangs as in real jobs.
     """
     address = env.get("DRILL_ADDRESS")
     backend = "gloo"
-    if address:
+    if env.get("DRILL_DEVICE") == "simulated":
+        make = functools.partial(_make_group, address) if address else dist.ProcessGroupGloo
+        backend = devices.simulated_backend(make)
+    elif address:
         backend = _BACKEND
         if not hasattr(dist.Backend, _BACKEND.upper()):
             dist.Backend.register_backend(
@@ -287,7 +293,7 @@ class CharacterModel(nn.Module):  # type: ignore[misc]
 
     def forward(self, inputs: torch.Tensor, targets: torch.Tensor) -> torch.Tensor:
         """Return the mean cross entropy; both arguments are int64, batch x CONTEXT."""
-        positions = torch.arange(inputs.shape[1])
+        positions = torch.arange(inputs.shape[1], device=inputs.device)
         x = self.character_embedding(inputs) + self.position_embedding(positions)
         logits = self.head(self.norm(self.blocks(x)))
         return nn.functional.cross_entropy(logits.flatten(0, 1), targets.flatten())
@@ -347,7 +353,7 @@ def state_digest(model: torch.nn.Module, optimizer: torch.optim.Optimizer) -> st
         with torch.no_grad():
             for tensor in tensors:
                 local = tensor.to_local() if hasattr(tensor, "to_local") else tensor
-                state.update(local.detach().reshape(-1).view(torch.uint8).numpy())
+                state.update(local.detach().cpu().reshape(-1).view(torch.uint8).numpy())
     return state.hexdigest()
 
 
@@ -357,18 +363,26 @@ def main(env: Mapping[str, str]) -> int:
     torch.use_deterministic_algorithms(True)
     seed = int(env.get("DRILL_SEED", "1"))
     rank = int(env["RANK"])
+    if env.get("DRILL_READ", "before") not in ("before", "after"):
+        raise SystemExit(f"DRILL_READ is before or after, not {env['DRILL_READ']!r}")
+    device = devices.open_device(env)
     if "DRILL_SUBMISSION" in env:
         _record_start(env)
     join_process_group(env, float(env.get("DRILL_PG_TIMEOUT", "120")))
     torch.default_generator.manual_seed(seed)
     kind = env.get("DRILL_PARALLEL", "ddp")
     layers = int(env.get("DRILL_LAYERS", LAYERS))
-    job = parallel.split(cast(parallel.ParallelKind, kind), CharacterModel(TEXT.characters, layers))
+    whole = CharacterModel(TEXT.characters, layers).to(device)
+    job = devices.on_device(parallel.split(cast(parallel.ParallelKind, kind), whole), device)
     model = job.module
     _seed_generators(seed + job.data_rank)
     batch = int(env.get("DRILL_BATCH", BATCH))
     _fix_buckets(job, batch)
-    optimizer = torch.optim.AdamW(model.parameters(), lr=LEARNING_RATE, weight_decay=0.01)
+    # On an accelerator the default is `foreach`, which refuses plain tensors beside DTensors.
+    options = {"foreach": False} if kind == "tp" and device.type != "cpu" else {}
+    optimizer = torch.optim.AdamW(
+        model.parameters(), lr=LEARNING_RATE, weight_decay=0.01, **options
+    )
     scheduler = torch.optim.lr_scheduler.LambdaLR(optimizer, _warm_up)
     order = SampleOrder(TEXT.samples, batch, job.data_rank, job.data_ranks, seed)
     batches = Batches(TEXT, order)
@@ -428,6 +442,7 @@ def _train(
     start = _earlier_starts(env) + run.place.attempt
     control = ScriptControl(env.get("DRILL_CONTROL", ""), run.place.rank, start, steps)
     pace = float(env.get("DRILL_PACE", "0"))
+    reads_first = env.get("DRILL_READ", "before") == "before"
     job.module.train()
     while not control.has_ended(run.next_step):
         begin = time.monotonic()
@@ -440,10 +455,16 @@ def _train(
             if fault is not None and fault.kind in ("nan", "error"):
                 _spoil(fault, job.module)
             loss = job.compute_gradients(inputs, targets)
-            norm = parallel.clip(job.module, CLIP)
-            step.report(loss=loss.item(), grad_norm=norm, tokens=inputs.numel())
+            if reads_first:
+                norm = parallel.clip(job.module, CLIP)
+                step.report(loss=loss.item(), grad_norm=norm, tokens=inputs.numel())
+            else:
+                unread_norm = parallel.clip_without_reading(job.module, CLIP)
             optimizer.step()
             scheduler.step()
+            if not reads_first:
+                norm = unread_norm.item()
+                step.report(loss=loss.item(), grad_norm=norm, tokens=inputs.numel())
         end = time.monotonic()
         records.step(number, loss=loss.item(), grad_norm=norm, samples=ids, begin=begin, end=end)
         if (rest := begin + pace - end) > 0:

@@ -1,0 +1,96 @@
+"""The drill's job on the simulated accelerator, in four processes."""
+
+import os
+import signal
+import subprocess
+import sys
+import time
+
+import pytest
+from job_stage import WORLD
+from sdk_fakes import until
+
+from drills.job.control import ScriptFault, order
+from drills.job.parallel import KINDS
+from outrider.snapshots import raise_fence
+
+pytestmark = pytest.mark.real
+
+SMALL = {"DRILL_STEPS": 3, "DRILL_BATCH": 2, "DRILL_LAYERS": 1}
+TIMEOUT_SECONDS = 120.0
+
+
+def records_of(stage, folder, **given):
+    folder.mkdir(exist_ok=True)
+    stages = 2 if given.get("DRILL_PARALLEL") == "pp" else 1
+    statuses = stage.wait(stage.start(folder, **SMALL | {"DRILL_LAYERS": stages} | given))
+    assert statuses == [0] * WORLD, (folder / "log").read_text()
+    return stage.records(folder)
+
+
+@pytest.mark.parametrize("kind", KINDS)
+def test_losses_norms_and_final_state_equal_those_of_the_cpu(stage, tmp_path, kind):
+    expected = records_of(stage, tmp_path / "cpu", DRILL_PARALLEL=kind)
+    assert len(expected) == WORLD * 4
+    given = {"DRILL_PARALLEL": kind, "DRILL_DEVICE": "simulated", "DRILL_READ": "after"}
+    assert records_of(stage, tmp_path / "device", **given) == expected
+
+
+@pytest.mark.parametrize("kind", ["ddp", "fsdp2"])
+def test_a_run_resumes_from_a_snapshot_of_the_device_bit_for_bit(stage, tmp_path, kind):
+    expected = records_of(stage, tmp_path / "cpu", DRILL_PARALLEL=kind, DRILL_STEPS=4)
+    folder = tmp_path / "device"
+    given = {"DRILL_PARALLEL": kind, "DRILL_DEVICE": "simulated", "DRILL_SAVE_EVERY": 2}
+    records_of(stage, folder, DRILL_STEPS=2, **given)
+    assert records_of(stage, folder, attempt=2, DRILL_STEPS=4, **given) == expected
+    assert stage.steps(folder, 2) == [{2, 3}] * WORLD
+
+
+def test_survivors_save_the_last_step_while_their_devices_spin(stage, agent, tmp_path):
+    """The script reads its gradient norm before the optimizer, so the host stops there."""
+    given = SMALL | {"DRILL_DEVICE": "simulated", "DRILL_STEPS": 10**6, "agent": agent.socket}
+    survivors = [0, 1, 3]
+    pids = stage.start(tmp_path, DRILL_CONTROL=tmp_path, **given)
+    until(lambda: len({hello["slot"] for hello in agent.hellos}) == WORLD, TIMEOUT_SECONDS)
+    pages = [agent.page(slot) for slot in range(WORLD)]
+    until(lambda: all((one := page.trainer()) and one.step >= 1 for page in pages), TIMEOUT_SECONDS)
+    order(tmp_path, 2, ScriptFault(kind="stall", attempt=1, seconds=600))
+    until(lambda: not (tmp_path / "rank-2").exists(), TIMEOUT_SECONDS)
+    last = pages[2].trainer().step
+    until(lambda: all(page.trainer().step == last for page in pages), TIMEOUT_SECONDS)
+    os.kill(pids[2], signal.SIGKILL)
+    stage.wait([pids[2]])
+
+    deadline = time.monotonic_ns() + int(TIMEOUT_SECONDS * 1e9)
+    for slot in survivors:
+        agent.command(slot, "publish", fence=7, incident="i", ranks=survivors, deadline_ns=deadline)
+    committed = until(
+        lambda: agent.events_of("snapshot", state="committed", fence=7), TIMEOUT_SECONDS
+    )
+    assert committed[0]["value"] == last
+    assert not agent.events_of("collective_error")
+    for slot in survivors:
+        os.kill(pids[slot], signal.SIGKILL)
+    stage.wait([pids[slot] for slot in survivors])
+    raise_fence(tmp_path / "snapshots", "j", 8)
+    given["DRILL_STEPS"] = last + 3
+    expected = records_of(stage, tmp_path / "cpu", DRILL_STEPS=last + 3)
+    assert records_of(stage, tmp_path, attempt=2, fence=8, **given) == expected
+    assert min(stage.steps(tmp_path, 2)[0]) == last + 1
+
+
+def test_the_command_line_chooses_the_device(tmp_path):
+    program = (
+        "import runpy, torch\n"
+        "try: runpy.run_module('drills.job', run_name='__main__')\n"
+        "finally: print(torch.accelerator.current_stream().queue.finished > 100)"
+    )
+    env = {"RANK": "0", "WORLD_SIZE": "1", "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": "0"}
+    done = subprocess.run(
+        [sys.executable, "-c", program, "--device", "simulated"],
+        env=env | {"DRILL_STEPS": "1", "DRILL_ADDRESS": "127.0.0.1", "GLOO_SOCKET_IFNAME": "lo"},
+        capture_output=True,
+        text=True,
+        timeout=300,
+    )
+    assert (done.returncode, done.stdout) == (0, "True\n"), done.stderr
