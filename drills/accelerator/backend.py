@@ -37,7 +37,8 @@ def install() -> None:
     _setup_privateuseone_for_python_backend(DEVICE_TYPE, backend_module=device_module)
     _libraries.append(operators.register())
     _replace_accelerator_calls()
-    _replace_memory_calls()
+    _replace_storage_calls()
+    _replace_tensor_calls()
     process_group.register()
     # autograd's own threads would know neither the caller's device nor its stream.
     torch.autograd.set_multithreading_enabled(False)
@@ -62,8 +63,17 @@ def _replace_accelerator_calls() -> None:
         setattr(torch._C, f"_accelerator_{name}", function)
 
 
-def _replace_memory_calls() -> None:
+def _replace_storage_calls() -> None:
+    """Replace the calls that would use the device's allocator in C++, which does not exist."""
     resize = torch.UntypedStorage.resize_
+
+    def new_storage(kind: type, *positional: Any, **keywords: Any) -> Any:
+        device = keywords.get("device")
+        if device is None or torch.device(device).type != DEVICE_TYPE:
+            return torch._C.StorageBase.__new__(kind, *positional, **keywords)
+        content = positional[0] if positional else 0
+        make = torch.empty if isinstance(content, int) else torch.tensor
+        return make(content, dtype=torch.uint8, device=device).untyped_storage()
 
     def resize_storage(storage: Any, size_bytes: int) -> Any:
         if storage.device.type != DEVICE_TYPE:
@@ -71,9 +81,14 @@ def _replace_memory_calls() -> None:
         copies.resize_storage(storage, size_bytes)
         return storage
 
+    torch.UntypedStorage.__new__ = staticmethod(new_storage)
     torch.UntypedStorage.resize_ = resize_storage
+
+
+def _replace_tensor_calls() -> None:
     torch.Tensor.pin_memory = lambda tensor, device=None: PINNED.pin(tensor)
     torch.Tensor.is_pinned = lambda tensor, device=None: PINNED.holds(tensor)
+    torch.Tensor.new_tensor = _with_own_device(torch.Tensor.new_tensor)
     torch.Tensor.to = _with_current_device(torch.Tensor.to)
     for name in ("tensor", "as_tensor"):
         setattr(torch, name, _with_current_device(getattr(torch, name)))
@@ -94,6 +109,18 @@ def _with_current_device(function: Callable[..., Any]) -> Callable[..., Any]:
         if "device" in keywords:
             keywords["device"] = complete(keywords["device"])
         return function(*map(complete, positional), **keywords)
+
+    return call
+
+
+def _with_own_device(method: Callable[..., Any]) -> Callable[..., Any]:
+    """Name the tensor's device, for a method in which C++ would take device 0."""
+    completed = _with_current_device(method)
+
+    @functools.wraps(method)
+    def call(tensor: Any, *positional: Any, device: Any = None, **keywords: Any) -> Any:
+        device = tensor.device if device is None else device
+        return completed(tensor, *positional, device=device, **keywords)
 
     return call
 

@@ -1,5 +1,8 @@
 """Copies, pinned memory and storages of the simulated device."""
 
+import copy
+import io
+
 import pytest
 import torch
 from device_steps import DEVICE, causes, in_thread
@@ -99,6 +102,12 @@ def test_a_storage_is_freed_and_allocated_again_under_its_views() -> None:
     assert whole.resize_(8)[:4].tolist() == [7] * 4
 
 
+def saved_and_loaded(tensor: torch.Tensor) -> torch.Tensor:
+    file = io.BytesIO()
+    torch.save(tensor, file)
+    return torch.load(io.BytesIO(file.getvalue()))
+
+
 OPERATORS = {
     "out": lambda x: torch.mul(x, 2, out=x.new_empty(0)),
     "several results": lambda x: x.sort(descending=True).indices,
@@ -114,11 +123,16 @@ OPERATORS = {
     "foreach": lambda x: torch._foreach_norm([x, x + 1])[1],
     "normal": lambda x: torch.randn_like(x),
     "multinomial": lambda x: torch.multinomial(x + 1, 2),
+    "deep copy": copy.deepcopy,
+    "saved and loaded": lambda x: saved_and_loaded(x + 1),
+    "new tensor": lambda x: x + x.new_tensor([1, 2, 3]),
+    "list as index": lambda x: x[[1, 0]],
     "permutation": lambda x: torch.randperm(9, device=x.device),
 }
 
 
 def test_operators_give_the_values_and_layouts_of_the_cpu() -> None:
+    torch.accelerator.set_device_index(3)
     for name, operator in OPERATORS.items():
         torch.manual_seed(1)
         expected = operator(torch.arange(6.0).view(2, 3))
@@ -128,6 +142,7 @@ def test_operators_give_the_values_and_layouts_of_the_cpu() -> None:
             assert found.device.type == DEVICE, name
             assert (found.stride(), found.dtype) == (expected.stride(), expected.dtype), name
             assert torch.equal(found.cpu(), expected), name
+            assert control.contexts() == {3}, name
 
 
 def test_the_generator_of_the_device_advances_at_the_launch() -> None:
