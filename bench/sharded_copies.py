@@ -54,7 +54,7 @@ def main() -> int:
             place=RankIdentity(root=folder / "snapshots"),
             plan=RunOptions(),
         )
-        copier = StepCopier(run.copier, run._device)
+        copier = StepCopier(run.copier)
         copier.start()
         run._step_copier = copier
         held, pace = train(run, model, optimizer, steps)

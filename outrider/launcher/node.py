@@ -561,7 +561,8 @@ def rank_environment(
         "TORCHELASTIC_MAX_RESTARTS": plan.max_restarts,
         "TORCHELASTIC_RUN_ID": plan.job,
         "TORCHELASTIC_USE_AGENT_STORE": False,
-        "TORCH_NCCL_ASYNC_ERROR_HANDLING": os.environ.get("TORCH_NCCL_ASYNC_ERROR_HANDLING", "1"),
+        # Exit without an abort, after which the queued optimizer would run on partial sums.
+        "TORCH_NCCL_ASYNC_ERROR_HANDLING": os.environ.get("TORCH_NCCL_ASYNC_ERROR_HANDLING", "3"),
         "OUTRIDER_LAUNCHER": 1,
         "OUTRIDER_JOB": plan.job,
         "OUTRIDER_LAUNCH": start.launch,

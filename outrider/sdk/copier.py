@@ -6,6 +6,7 @@ halves of the copy area hold complete copies most of the time. The half that is 
 disk is never overwritten, nor is the newest copy otherwise.
 """
 
+import contextlib
 import json
 import threading
 import time
@@ -16,7 +17,9 @@ from typing import Any, Final
 from outrider.sdk import launcher_area, small_objects
 from outrider.sdk.area import EACH_STEP, CopyArea, Label
 from outrider.sdk.device import CopyDevice
+from outrider.sdk.device_steps import DeviceSteps, LeftBehind
 from outrider.sdk.frozen import byte_tensor
+from outrider.sdk.host_values import HostValues
 from outrider.sdk.log import warn_once
 from outrider.sdk.progress import Boundary, Progress
 from outrider.sdk.state_check import position_digest
@@ -46,6 +49,7 @@ class Copier:
         state: what is copied.
         progress: gives the motion mark (odd: the state is changing) and the last step boundary.
         device: how tensors are copied.
+        steps: which of them the device holds.
         facts: describes this rank, for the entry beside a shard.
         attempt: which start of the job.
         launcher_file: the area that the launcher keeps, for use without an agent's; empty: none.
@@ -63,6 +67,7 @@ class Copier:
         state: TrainingState,
         progress: Progress,
         device: CopyDevice,
+        steps: DeviceSteps,
         facts: Callable[[], RankFacts],
         attempt: int,
         launcher_file: str = "",
@@ -71,6 +76,7 @@ class Copier:
         self._state = state
         self._progress = progress
         self._device = device
+        self._steps = steps
         self._facts = facts
         self._attempt = attempt
         self._area: CopyArea | None = None
@@ -143,6 +149,8 @@ class Copier:
     def copy(self, cause: str, *, seconds: float, queue_seconds: float = 0.0) -> Label:
         """Return a complete copy of the last finished step, made now unless there is one.
 
+        Beside the training, that is the last step that the device has finished.
+
         Args:
             cause: for the label; at most 32 characters.
             seconds: how long to try while the state is changing. 0, for the training thread: once.
@@ -164,8 +172,10 @@ class Copier:
                 # The training thread queues nothing more, so its copy can wait for the device.
                 if not motion & 1 and (not seconds or self._device.settled()):
                     label = self._copy_once(cause, motion)
-                    if label is not None:
-                        return label
+                elif seconds and (left := self._steps.left_behind()) is not None:
+                    label = self._copy_left_behind(cause, left)
+                if label is not None:
+                    return label
                 if time.monotonic() >= deadline:
                     raise StateChangingError(
                         "the state kept changing, or the device lags behind: no copy was made"
@@ -252,23 +262,15 @@ class Copier:
             raise SnapshotError("no step is finished yet: nothing to save")
         if (existing := self.newest(boundary.step)) is not None:
             return existing
+        self._check_trusted(boundary.step)
         try:
             layout = self._lay_out(boundary)
         except RuntimeError:  # a dict grew during iteration: the optimizer made its first moments
             return None
         # Only a copy beside the training is useless in private memory; a snapshot's is written.
         area = self._area_for(layout.total_bytes, outliving=on_launched is not None)
-        half = self._free_half(area)
-        label = Label(
-            half=half,
-            state="writing",
-            attempt=self._attempt,
-            step=boundary.step,
-            length=layout.total_bytes,
-            taken_ns=time.monotonic_ns(),
-            cause=cause,
-        )
-        area.mark(label)
+        label = self._begin(area, boundary.step, layout, cause)
+        half = label.half
         versions = self._state.buffer_versions()
         tensors = {(one.name, one.at, versions.get(one.name)): one for one in layout.tensors}
         present = self._buffers.pop(half, ())
@@ -283,10 +285,60 @@ class Copier:
         if on_launched is not None:
             on_launched()
             self._device.finish()
-        whole = replace(label, state="whole")
-        area.mark(whole)
+        whole = self._complete(area, label)
         self._buffers[half] = {key for key in tensors if key[0] in versions}
         return whole
+
+    def _copy_left_behind(self, cause: str, left: LeftBehind) -> Label | None:
+        """Return a complete copy; None if the device has come to the next optimizer meanwhile."""
+        step = left.boundary.step
+        if (existing := self.newest(step)) is not None:
+            return existing
+        self._check_trusted(step)
+        try:
+            layout = self._lay_out(left.boundary._replace(version=None), left.values)
+        except RuntimeError:  # as in `_copy_once`
+            return None
+        area = self._area_for(layout.total_bytes, outliving=False)
+        label = self._begin(area, step, layout, cause)
+        self._buffers.pop(label.half, None)  # their versions are the host's
+        self._device.launch(copy_pairs(layout, area.memory, area.start(label.half)), at_once=True)
+        self._device.finish()
+        return None if left.touched.is_reached() else self._complete(area, label)
+
+    def _begin(self, area: CopyArea, step: int, layout: ShardLayout, cause: str) -> Label:
+        label = Label(
+            half=self._free_half(area),
+            state="writing",
+            attempt=self._attempt,
+            step=step,
+            length=layout.total_bytes,
+            taken_ns=time.monotonic_ns(),
+            cause=cause,
+        )
+        area.mark(label)
+        return label
+
+    def _complete(self, area: CopyArea, label: Label) -> Label:
+        self._check_trusted(label.step)  # the stall may have come while the copy waited
+        whole = replace(label, state="whole")
+        area.mark(whole)
+        return whole
+
+    def _check_trusted(self, step: int) -> None:
+        if not self._steps.trusts(step):
+            raise SnapshotError(
+                "the last step ended after a stall, perhaps by an aborted collective: it is not "
+                "saved until later steps have shown that the ranks still work together"
+            )
+
+    def note_stall(self) -> None:
+        """Doubt the steps that a device ends from now on, in a job that has collectives."""
+        import torch.distributed as dist
+
+        if dist.is_available() and dist.is_initialized():
+            with contextlib.suppress(SnapshotError):  # nothing is copied from a broken device
+                self._steps.note_stall(self._progress.in_flight)
 
     def _area_for(self, size: int, *, outliving: bool) -> CopyArea:
         area = self._area
@@ -315,9 +367,11 @@ class Copier:
                 return half
         raise SnapshotError("both copies are being written to disk")
 
-    def _lay_out(self, boundary: Boundary) -> ShardLayout:
+    def _lay_out(self, boundary: Boundary, earlier: HostValues | None = None) -> ShardLayout:
         with self._device.reading():
             tree = self._state.tree()
+        if earlier is not None:
+            earlier.put_into(tree)
         tree["data"] = boundary.data
         small_objects.put_into(tree, boundary.small)
         tree["loop"] = {name: byte_tensor(one) for name, one in dict(boundary.parts).items()}

@@ -36,11 +36,46 @@ _WITHOUT_STREAMS: Final = ("cpu", "meta")
 _MODULE_CALLS: Final = ("Event", "Stream", "current_stream", "device", "stream")
 
 
-class CopyDevice(Protocol):
-    """The device that holds the job's tensors."""
+class Mark:
+    """A place in the training's stream on each device."""
 
-    def step_ended(self) -> None:
-        """Record the end of a step. Called on the training thread."""
+    def __init__(self, events: Iterable[tuple["_CopyStream", Any]]) -> None:
+        self._events = list(events)
+
+    def has_passed(self) -> bool:
+        """Return whether all devices have finished what was queued before it."""
+        with _device_errors():
+            return all(stream.has_passed(event) for stream, event in self._events)
+
+    def is_reached(self) -> bool:
+        """Return whether any device may have begun what was queued after it."""
+        with _device_errors():
+            return any(stream.has_passed(event) for stream, event in self._events)
+
+
+class CopyDevice(Protocol):
+    """The device that holds the job's tensors.
+
+    Attributes:
+        first: the `torch.device` with the lowest index; None: the CPU.
+    """
+
+    first: Any
+
+    def as_current(self) -> contextlib.AbstractContextManager[object]:
+        """Return a context in which it is the thread's device; the script may not have set it."""
+        ...
+
+    def step_ended(self) -> Mark | None:
+        """Mark the end of a step; None: the device does not run behind. For the training thread."""
+        ...
+
+    def mark(self) -> Mark:
+        """Mark the end of what the training thread has queued."""
+        ...
+
+    def is_capturing(self) -> bool:
+        """Return whether the thread's kernels are recorded into a graph, and do not run."""
         ...
 
     def settled(self) -> bool:
@@ -58,8 +93,13 @@ class CopyDevice(Protocol):
         """
         ...
 
-    def launch(self, pairs: Iterable[tuple[Any, Any]]) -> None:
-        """Begin to copy (target in the area, tensor of the job) pairs, after the last step."""
+    def launch(self, pairs: Iterable[tuple[Any, Any]], *, at_once: bool = False) -> None:
+        """Begin to copy (target in the area, tensor of the job) pairs.
+
+        Args:
+            pairs: of tensors.
+            at_once: copy what memory holds now, and not after the host's last step.
+        """
         ...
 
     def finish(self) -> None:
@@ -96,8 +136,19 @@ def device_of(tensors: Iterable[Any]) -> CopyDevice:
 class CpuDevice:
     """The CPU: memory always holds what Python has finished."""
 
-    def step_ended(self) -> None:
+    first: Any = None
+
+    def as_current(self) -> contextlib.AbstractContextManager[object]:
+        return contextlib.nullcontext()
+
+    def step_ended(self) -> Mark | None:
         return None
+
+    def mark(self) -> Mark:
+        return Mark(())
+
+    def is_capturing(self) -> bool:
+        return False
 
     def settled(self) -> bool:
         return True
@@ -108,7 +159,7 @@ class CpuDevice:
     def reading(self) -> contextlib.AbstractContextManager[None]:
         return contextlib.nullcontext()
 
-    def launch(self, pairs: Iterable[tuple[Any, Any]]) -> None:
+    def launch(self, pairs: Iterable[tuple[Any, Any]], *, at_once: bool = False) -> None:
         import torch
 
         both = list(pairs)
@@ -132,12 +183,14 @@ class _CopyStream:
         self._index: int = device.index
         with module.device(self._index):
             self._stream = module.Stream(self._index, priority=-1)
-            self.ended = module.Event()
             self.copied = module.Event()
-        self.step_ended()
+        self.ended = self.record()
 
-    def step_ended(self) -> None:
-        self.ended.record(self._module.current_stream(self._index))
+    def record(self) -> Any:
+        """Return a new event at the end of the thread's stream."""
+        event = self._module.Event()
+        event.record(self._module.current_stream(self._index))
+        return event
 
     def has_passed(self, event: Any) -> bool:
         with self._module.device(self._index):
@@ -165,10 +218,23 @@ class StreamDevice:
     def __init__(self, module: Any, devices: Iterable[Any]) -> None:
         self._module = module
         self._streams = {one: _CopyStream(module, one) for one in devices}
+        self.first = next(iter(self._streams))
 
-    def step_ended(self) -> None:
+    def as_current(self) -> contextlib.AbstractContextManager[object]:
+        context: contextlib.AbstractContextManager[object]
+        context = self._module.device(self.first.index)
+        return context
+
+    def step_ended(self) -> Mark | None:
         for stream in self._streams.values():
-            stream.step_ended()
+            stream.ended = stream.record()
+        return Mark((one, one.ended) for one in self._streams.values())
+
+    def mark(self) -> Mark:
+        return Mark((one, one.record()) for one in self._streams.values())
+
+    def is_capturing(self) -> bool:
+        return bool(getattr(self._module, "is_current_stream_capturing", bool)())
 
     def settled(self) -> bool:
         with _device_errors():
@@ -176,7 +242,7 @@ class StreamDevice:
 
     def prepare(self, area: CopyArea) -> None:
         """Pin the area for as long as it is referred to."""
-        if why := _pin(self._module, next(iter(self._streams)).index, area):
+        if why := _pin(self._module, self.first.index, area):
             warn_once("pinned", f"the copy area could not be pinned ({why}): copies will be slower")
 
     @contextlib.contextmanager
@@ -187,11 +253,11 @@ class StreamDevice:
                 stack.enter_context(stream.as_current())
             yield
 
-    def launch(self, pairs: Iterable[tuple[Any, Any]]) -> None:
+    def launch(self, pairs: Iterable[tuple[Any, Any]], *, at_once: bool = False) -> None:
         import torch
 
         with self.reading(), torch.no_grad():
-            for stream in self._streams.values():
+            for stream in () if at_once else self._streams.values():
                 stream.begin_copy()
             try:
                 for target, source in pairs:

@@ -83,6 +83,11 @@ class Progress:
         """When the last step ended or the phase began, whichever was later."""
         return max(self.page.end_ns, self.page.phase_ns)
 
+    @property
+    def in_flight(self) -> int | None:
+        """The step that has begun and not ended."""
+        return self.finished + 1 if self._begin_ns > self.page.end_ns else None
+
     def durations(self) -> Sequence[int]:
         """Return the durations of the last steps of this attempt, in nanoseconds."""
         return list(self._durations)

@@ -14,6 +14,7 @@ With `seed=` or `reseed=True` every generator is seeded at the end of each step 
   rank records these seeds, so that a lost one's are known.
 """
 
+import contextlib
 import hashlib
 import random
 import sys
@@ -78,11 +79,38 @@ def megatron_tracker() -> Any:
     return tracker if tracker is not None and tracker.get_states() else None
 
 
+class _DeviceGenerator:
+    """The generator of the model's device; for a model on the CPU, of the current CUDA device.
+
+    Its state is on the host, so nothing here waits for the device.
+    """
+
+    def __init__(self, torch: Any, device: Any) -> None:
+        self._module = torch.cuda if device is None else torch.get_device_module(device)
+        self._index = () if device is None else (device.index,)
+
+    def is_in_use(self) -> bool:
+        return bool(self._index or self._module.is_initialized())
+
+    def get_state(self) -> Any:
+        return self._module.get_rng_state(*self._index)
+
+    def set_state(self, state: Any) -> None:
+        self._module.set_rng_state(state, *self._index)
+
+    def seed(self, value: int) -> None:
+        with self._module.device(*self._index) if self._index else contextlib.nullcontext():
+            self._module.manual_seed(value)
+
+
 class RandomGenerators:
     """All random generators of this process.
 
-    These are torch's (CPU, and CUDA where it is in use), Python's, and numpy's where it is
-    imported.
+    These are torch's (the CPU's and the device's), Python's, and numpy's where it is imported. The
+    device's is stored as `cuda`, whatever its kind.
+
+    Args:
+        device: of the model; None: the CPU.
 
     Attributes:
         reseeds: whether the generators are seeded for each step.
@@ -90,7 +118,7 @@ class RandomGenerators:
         of_loaders: what data loaders and samplers have for themselves, mostly torch generators.
     """
 
-    def __init__(self, seed: int, slot: int, source: SeedSource) -> None:
+    def __init__(self, seed: int, slot: int, source: SeedSource, device: Any = None) -> None:
         self._seed = seed
         self._slot = slot
         self._source = source
@@ -106,6 +134,7 @@ class RandomGenerators:
             return
         self._torch = torch
         self._cpu = torch.default_generator
+        self._device = _DeviceGenerator(torch, device)
         self._cpu_state = TorchState(self._cpu)
         self._seed_numpy: Any = None
         if source == "rank":
@@ -130,7 +159,7 @@ class RandomGenerators:
         found = ["python", "torch"]
         if "numpy" in sys.modules:
             found.append("numpy")
-        if self._torch.cuda.is_available() and self._torch.cuda.is_initialized():
+        if self._device.is_in_use():
             found.append("cuda")
         return found
 
@@ -156,8 +185,8 @@ class RandomGenerators:
 
     def _seed_torch(self, value: int) -> None:
         self._cpu.manual_seed(value)
-        if self._torch.cuda.is_initialized():
-            self._torch.cuda.manual_seed(value)
+        if self._device.is_in_use():
+            self._device.seed(value)
 
     def _own_seeds(self) -> dict[str, int]:
         """Return a digest of each generator's present state."""
@@ -181,8 +210,8 @@ class RandomGenerators:
             self._numpy = NumpyState(sys.modules["numpy"])
         if self._numpy is not None:
             state["numpy"] = self._numpy.frozen()
-        if self._torch.cuda.is_initialized():
-            state["cuda"] = tensor_bytes(self._torch.cuda.get_rng_state())
+        if self._device.is_in_use():
+            state["cuda"] = tensor_bytes(self._device.get_state())
         if megatron_tracker() is not None:
             state["megatron"] = freeze(self.save()["megatron"])
         for index, one in enumerate(self.of_loaders):
@@ -238,8 +267,8 @@ class RandomGenerators:
         }
         if (numpy := sys.modules.get("numpy")) is not None:
             state["numpy"] = numpy.random.get_state()
-        if self._torch.cuda.is_initialized():
-            state["cuda"] = self._torch.cuda.get_rng_state()
+        if self._device.is_in_use():
+            state["cuda"] = self._device.get_state()
         if (tracker := megatron_tracker()) is not None:
             state["megatron"] = {  # generators where CUDA graphs are used, else their states
                 name: one.get_state() if hasattr(one, "get_state") else one
@@ -256,7 +285,7 @@ class RandomGenerators:
 
             numpy.random.set_state(state["numpy"])
         if "cuda" in state:
-            self._torch.cuda.set_rng_state(state["cuda"])
+            self._device.set_state(state["cuda"])
         if "megatron" in state and (tracker := megatron_tracker()) is not None:
             saved = state["megatron"]
             tracker.set_states(

@@ -316,7 +316,9 @@ def extremes(value: int, world: int) -> tuple[int, int]:
 
     if not has_process_group(world):
         return value, value
-    device = "cuda" if "nccl" in dist.get_backend() else "cpu"
+    # Pairs such as `cpu:gloo,cuda:nccl`, also where the script has named no backend.
+    kinds = [one.partition(":")[0] for one in dist.get_backend_config().split(",")]
+    device = "cpu" if "cpu" in kinds else kinds[0]
     values = torch.tensor([value, -value], dtype=torch.int64, device=device)
     dist.all_reduce(values, op=dist.ReduceOp.MIN)
     return int(values[0]), -int(values[1])

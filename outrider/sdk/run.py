@@ -19,6 +19,7 @@ from outrider.sdk.archiver import Archiver
 from outrider.sdk.area import SharedFile
 from outrider.sdk.copier import Copier
 from outrider.sdk.device import device_of
+from outrider.sdk.device_steps import DeviceSteps
 from outrider.sdk.failures import SigtermListener, describe_failure
 from outrider.sdk.interrupts import DeferredInterrupt
 from outrider.sdk.log import NO_SNAPSHOTS, info, warn_once
@@ -73,16 +74,21 @@ class Run:
         self.place = identity
         self.plan = options
         self._state = state
+        models = () if not_saved else state.models.values()
+        self._device = device_of(one for model in models for one in model.parameters())
         source = "saved" if not_saved else _seed_source(state, options, identity.world)
-        self._random = RandomGenerators(options.seed or 0, identity.slot, source)
+        self._random = RandomGenerators(
+            options.seed or 0, identity.slot, source, self._device.first
+        )
         self._run_facts = run_identity.describe(identity.run, sys.argv, state.optimizers)
         self._states: RankStates | None = None
         if identity.root is not None:
             self._states = RankStates(job_folder(identity.root, identity.job), identity.slot)
         kept = None if not_saved else self._states
         self.loop = LoopState(state, self._random, kept, speaks=identity.slot == 0)
-        models = () if not_saved else state.models.values()
-        self._device = device_of(one for model in models for one in model.parameters())
+        self._device_steps = DeviceSteps(self._device, state)
+        #: The optimizer was captured in a graph, whose replays call no hook.
+        self._replays = False
         self._progress = Progress()
         self._step = Step(self)
         self._exception: BaseException | None = None
@@ -92,6 +98,7 @@ class Run:
             state=state,
             progress=self._progress,
             device=self._device,
+            steps=self._device_steps,
             facts=self._facts,
             attempt=identity.attempt,
             launcher_file=identity.copies,
@@ -253,7 +260,7 @@ class Run:
         needed |= self._changes_in_parts() or (self.place.world == 1 and self._has_keeper())
         copier = self._step_copier
         if needed and copier is None and not (self._closed or self.not_saved):
-            copier = StepCopier(self.copier, self._device)
+            copier = StepCopier(self.copier)
             copier.start()
             self._step_copier = copier
         elif not needed and copier is not None:
@@ -373,12 +380,13 @@ class Run:
                 files := self._side.agent_files()
             ):
                 previous = files.previous
-        saved = self._resumer.restore(facts, previous, range(after + 1, up_to + 1))
-        if saved is None:
-            return None
+        with self._device.as_current():  # the ranks compare their findings on it
+            saved = self._resumer.restore(facts, previous, range(after + 1, up_to + 1))
+            if saved is None:
+                return None
+            on_disk = on_all_ranks(self._progress.restored_on_disk == saved.step, self.place.world)
         self._holders.expect(differ=self._ranks_differ())
-        on_disk = self._progress.restored_on_disk == saved.step
-        self._periodic.schedule_next(at_once=not on_all_ranks(on_disk, self.place.world))
+        self._periodic.schedule_next(at_once=not on_disk)
         self.restored_from = saved.source
         return saved.step
 
@@ -552,6 +560,8 @@ class Run:
             if self._random.reseeds:
                 self._random.seed_step(self._progress.finished + 1)
             self._progress.begin_step(now)
+            if self._replays:
+                self._before_optimizer()
         except Exception as error:  # monitoring must not stop the training
             warn_once("begin", f"error in monitoring of steps, training goes on: {error!r}")
 
@@ -562,7 +572,7 @@ class Run:
             if not progress.page.motion & 1:  # no optimizer ran
                 if self._step_copier is not None:
                     self._step_copier.before_optimizer()
-                progress.page.moving()
+                self._mark_moving()
             figures, nans = progress.pop_figures(self._state.learning_rate)
             if not self.copier.not_saved:
                 reported = nans >> _LOSS & 1 or not math.isnan(figures[_LOSS])
@@ -634,13 +644,13 @@ class Run:
         self._optimizer_ran = False
         if (end := self.loop.step_ended(step, can_be_saved=changed)) is not None:
             losses = tuple(self._losses.recent)
+            self._device_steps.step_ended(step)
             self._progress.boundary = Boundary(step, *end, loss, losses, self._state.version())
         elif step >= _STEPS_WITHOUT_OPTIMIZER and self._progress.boundary.step < 0:
             warn_once(
                 "no optimizer",
                 f"nothing was saved yet: the attached optimizer has not run in {step + 1} steps",
             )
-        self._device.step_ended()
 
     def _check_state(self, step: int) -> None:
         """Check after the first optimizer step whether the state can be saved.
@@ -679,17 +689,33 @@ class Run:
             self._random.seed_all(self._progress.finished + 1)
 
     def _before_optimizer(self) -> None:
+        if self._device.is_capturing():
+            self._replays = True
+            return
         self._optimizer_ran = True
         self._moving()
 
     def _moving(self) -> None:
         """Mark that the state changes from now on, after the copy of the last step is made."""
         page = self._progress.page
-        if self._step_copier is not None and not page.motion & 1:
+        if page.motion & 1:
+            return
+        if self._step_copier is not None:
             self._step_copier.before_optimizer()
-        if not self._diverged and not page.motion & 1 and self._progress.has_diverged():
+        if not self._diverged and self._progress.has_diverged():
             self._save_before_nan()
-        page.moving()
+        try:
+            self._device_steps.state_changes(self._progress.boundary)
+        except Exception as error:  # monitoring must not stop the training
+            warn_once("device", f"error in monitoring of the device, training goes on: {error!r}")
+        self._mark_moving()
+
+    def _mark_moving(self) -> None:
+        self._progress.page.moving()
+        if self._step_copier is not None:
+            # After the mark: a copy that was launched until then may count as whole, also one that
+            # the training thread has given up waiting for.
+            self._device.order_after_copy()
 
     def _save_before_nan(self) -> None:
         """Save the last step, once, if the optimizer is about to apply gradients with NaN.

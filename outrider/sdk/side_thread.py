@@ -597,6 +597,7 @@ class SideThread(threading.Thread):
         self._situation = "stalled" if stalled else "running"
         if stalled and self._stall_copied_step != progress.finished:
             self._stall_copied_step = progress.finished
+            self._copier.note_stall()
             self._snapshotter.copy("stall")
 
     def _check_waiting(self, now: float) -> None:

@@ -16,7 +16,6 @@ from typing import Final
 
 from outrider.sdk.area import EACH_STEP
 from outrider.sdk.copier import Copier
-from outrider.sdk.device import CopyDevice
 from outrider.sdk.log import warn_once
 from outrider.snapshots.errors import SnapshotError
 
@@ -39,10 +38,9 @@ class StepCopier(threading.Thread):
             did not run in it, after the next in which it does.
     """
 
-    def __init__(self, copier: Copier, device: CopyDevice) -> None:
+    def __init__(self, copier: Copier) -> None:
         super().__init__(name="outrider-copier", daemon=True)
         self._copier = copier
-        self._device = device
         #: True: make a copy; False: end. An `Event` would cost the training thread more.
         self._requests: queue.SimpleQueue[bool] = queue.SimpleQueue()
         #: Held from a request until the optimizer may go on.
@@ -87,13 +85,10 @@ class StepCopier(threading.Thread):
             return
         self._has_waited = True
         self._free_seconds = _average(self._free_seconds, now - self._began)
-        if not self._copying.locked():
-            self._device.order_after_copy()
-            return
-        if self._copying.acquire(timeout=max(0.0, self._credit)):
-            self._copying.release()
-            self._device.order_after_copy()
-        self._credit -= time.monotonic() - now
+        if self._copying.locked():
+            if self._copying.acquire(timeout=max(0.0, self._credit)):
+                self._copying.release()
+            self._credit -= time.monotonic() - now
 
     # For any thread.
 

@@ -341,6 +341,14 @@ class TrainingState:
         found = (one for table in tables for one in table.values() if one is not None)
         return sum((one._local_tensor if is_sharded(one) else one).numel() for one in found)
 
+    def module_tensors(self) -> list[StateDict] | None:
+        """Return the tensors of each module; None: another large object has a state of its own."""
+        known = {*self._tensors, *self.small.capture()}
+        others = ((kind, name) for kind in ("scheduler", "extra") for name in self.others[kind])
+        if self._counters or not known.issuperset(others):
+            return None
+        return list(self._tensors.values())
+
     def frozen_count(self) -> int:
         """Return how many of the optimizers' tensors get no gradient."""
         trained = (one for each in self.optimizers.values() for one in each.trained())

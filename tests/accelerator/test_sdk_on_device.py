@@ -9,13 +9,16 @@ from types import SimpleNamespace
 
 import pytest
 import torch
+import torch.distributed as dist
 from device_steps import DEVICE, causes, eventually, in_thread
 
 import outrider
-from drills.accelerator import control
+from drills.accelerator import BACKEND, BACKEND_WITH_CPU, control
 from drills.accelerator.schedule import Schedule
 from outrider.sdk.area import CopyArea
 from outrider.sdk.device import CpuDevice, device_of
+from outrider.sdk.randomness import RandomGenerators
+from outrider.sdk.restoring import extremes
 from outrider.snapshots.errors import SnapshotError
 from outrider.snapshots.shard import read_shard
 
@@ -190,3 +193,25 @@ def test_the_sdk_adds_no_wait_to_an_ordinary_step(tmp_path: Path) -> None:
                 step()
     assert run.finished == 11 and not run.not_saved
     assert causes(waits) == {}
+
+
+def test_the_generator_of_the_models_device_is_recorded_without_set_device() -> None:
+    generators = RandomGenerators(0, 0, "recorded", torch.device(THIRD))
+    state = generators.capture()
+    first = torch.rand(4, device=THIRD).tolist()
+    generators.apply(state)
+    assert torch.rand(4, device=THIRD).tolist() == first
+    draws = []
+    for _ in range(2):
+        generators.seed_step(5)
+        draws.append(torch.rand(4, device=THIRD).tolist())
+    assert draws[0] == draws[1] != first
+    assert control.contexts() == {3}
+
+
+@pytest.mark.parametrize("backend", [BACKEND, BACKEND_WITH_CPU, ""])
+def test_ranks_compare_values_on_a_device_that_their_group_has(backend: str) -> None:
+    dist.init_process_group(backend or None, store=dist.HashStore(), rank=0, world_size=1)
+    with device_of([torch.ones(1, device=THIRD)]).as_current():
+        assert extremes(7, world=2) == (7, 7)
+    assert control.contexts() == {3}

@@ -46,9 +46,11 @@ def test_a_run_resumes_from_a_snapshot_of_the_device_bit_for_bit(stage, tmp_path
     assert stage.steps(folder, 2) == [{2, 3}] * WORLD
 
 
-def test_survivors_save_the_last_step_while_their_devices_spin(stage, agent, tmp_path):
-    """The script reads its gradient norm before the optimizer, so the host stops there."""
+@pytest.mark.parametrize("read", ["before", "after"])
+def test_survivors_save_the_last_step_while_their_devices_spin(stage, agent, tmp_path, read):
+    """The host stops where the script reads its loss: before or after the optimizer."""
     given = SMALL | {"DRILL_DEVICE": "simulated", "DRILL_STEPS": 10**6, "agent": agent.socket}
+    given["DRILL_READ"] = read
     survivors = [0, 1, 3]
     pids = stage.start(tmp_path, DRILL_CONTROL=tmp_path, **given)
     until(lambda: len({hello["slot"] for hello in agent.hellos}) == WORLD, TIMEOUT_SECONDS)
