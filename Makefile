@@ -19,13 +19,9 @@ drill: env
 	$(BIN)/outrider drill --fault $(FAULTS) --seed $(SEED)
 
 # Three workers for two cores: many tests wait. Those with real processes stay together by file.
-# Failed tests run once more, alone: on a busy machine servers and training jobs miss deadlines, but a
-# real fault fails twice.
-AGAIN := echo "make: some tests failed (see above); once more, those alone"; \
-	$(BIN)/python -m pytest --last-failed --last-failed-no-failures none
 test: env-dev
-	$(BIN)/python -m pytest -m "not real" -n 3 || { $(AGAIN) -m "not real"; }
-	$(BIN)/python -m pytest -m real -n 3 --dist loadfile || { $(AGAIN) -m real; }
+	$(BIN)/python -m pytest -m "not real" -n 3
+	$(BIN)/python -m pytest -m real -n 3 --dist loadfile
 
 test-pure: env-dev
 	$(BIN)/python -m pytest -m "not real" -n 2
@@ -46,6 +42,7 @@ check: env-dev
 	$(BIN)/ruff check .
 	$(BIN)/ruff format --check .
 	$(BIN)/lint-imports
+	$(BIN)/deptry .
 	$(BIN)/mypy
 
 # The documentation site, in out/site; a broken link fails. To read it: .venv/bin/zensical serve
@@ -114,7 +111,7 @@ requirements: env-dev
 	$(BIN)/uv pip compile -q --no-header --no-annotate --group agent-image -o requirements/agent.txt
 	$(BIN)/uv pip compile -q --no-header --no-annotate pyproject.toml -o requirements/witness.txt
 	$(BIN)/uv pip compile -q --no-header --no-annotate --extra drills --extra dcgm --extra fast pyproject.toml -o requirements/drills.txt
-	$(BIN)/uv pip compile -q --no-header --no-annotate --no-emit-package torch --group dev --extra drills --extra dcgm --extra fast pyproject.toml -o requirements/dev.txt
+	$(BIN)/uv pip compile -q --no-header --no-annotate --no-emit-package torch --group dev --extra drills --extra dcgm --extra fast --extra notify pyproject.toml -o requirements/dev.txt
 	sed -i -E '/^(nvidia|cuda|triton)/d' requirements/dev.txt  # torch's own, installed with it
 	$(BIN)/uv pip compile -q --no-header --no-annotate --group grafana-build -o requirements/grafana.txt
 

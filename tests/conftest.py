@@ -1,4 +1,4 @@
-"""Shared by all tests: settings of hypothesis for machines of any speed, and an etcd."""
+"""Shared by all tests: settings of hypothesis, the skips that are expected, and an etcd."""
 
 import contextlib
 import os
@@ -20,6 +20,40 @@ ANY_SPEED = {"deadline": None, "suppress_health_check": [HealthCheck.too_slow]}
 settings.register_profile("outrider", derandomize=True, **ANY_SPEED)
 settings.register_profile("explore", **ANY_SPEED)
 settings.load_profile(os.environ.get("HYPOTHESIS_PROFILE", "outrider"))
+
+#: What a container may be denied, and no package can give. Any other skip is a missing program.
+EXPECTED_SKIPS = {
+    "no mount namespaces",
+    "no right to make a namespace",
+    "no right to make network interfaces",
+    "users may not make namespaces here",
+    "journald does not run here",
+}
+
+
+def pytest_addoption(parser):
+    parser.addoption(
+        "--strict-skips", action="store_true", help="fail a test that skips unexpectedly"
+    )
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_makereport(item):
+    return _refuse_unexpected_skip((yield), item.config)
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_make_collect_report(collector):
+    return _refuse_unexpected_skip((yield), collector.config)
+
+
+def _refuse_unexpected_skip(report, config):
+    if report.skipped and config.getoption("strict_skips") and not hasattr(report, "wasxfail"):
+        reason = report.longrepr[2].removeprefix("Skipped: ")
+        if reason not in EXPECTED_SKIPS:
+            report.outcome = "failed"
+            report.longrepr = f"unexpected skip: {reason}"
+    return report
 
 
 @pytest.fixture(scope="session")

@@ -117,11 +117,17 @@ def _swapped(text: str, old: str, new: str) -> str:
 
 @dataclass(frozen=True)
 class Live:
-    """The state at the end of the run: Prometheus, duration, and incidents."""
+    """The state at the end of the run: Prometheus, duration, and incidents.
+
+    The cluster goes on while it is examined. Prometheus has had time to see `incidents`, and until
+    `ended` it can have seen no others than `incidents_at_end`.
+    """
 
     prometheus: Prometheus
     began: float
     incidents: tuple[dict[str, Any], ...]
+    ended: float
+    incidents_at_end: tuple[dict[str, Any], ...]
 
     def at(self, expr: str) -> str:
         """Return an expression with the faulty node and the whole run as dashboard variables."""
@@ -138,6 +144,11 @@ class Live:
     def over_the_run(self, expr: str) -> list[Any]:
         """Return the series that the expression had at any second of the run."""
         return with_numbers(self.prometheus.ask_range(expr, int(time.time() - self.began)))
+
+    def until_the_end(self, expr: str) -> list[Any]:
+        """Return the series that the expression had at any second before `ended`."""
+        seconds = int(self.ended - self.began)
+        return with_numbers(self.prometheus.ask_range(expr, seconds, end=self.ended))
 
 
 class LiveStage(DrillCluster):
@@ -166,7 +177,9 @@ async def live(folder: Path, shipped: Path) -> AsyncIterator[Live]:
                 site.secret("viewer").read_text(),
             )
             with prometheus(folder / "prometheus") as asked:
-                yield Live(asked, began, await _play(stage, site))
+                incidents = await _play(stage, site)
+                await asyncio.sleep(ROUNDS_SECONDS)
+                yield Live(asked, began, incidents, time.time(), await _incidents(stage))
     finally:
         for node in site.emulated.values():
             node.close()
@@ -186,9 +199,13 @@ async def _play(stage: LiveStage, site: LiveSite) -> tuple[dict[str, Any], ...]:
         await stage.order("/v1/pause", {"on": True, "who": "ada", "reason": "a look at the brakes"})
         site.emulated[NODES[0]].xid(GPU, 79)  # of a GPU that no rank uses, so the drain is refused
         await asyncio.sleep(ROUNDS_SECONDS)
-        return tuple(msgspec.json.decode(one.json) for one in await stage.incidents())
+        return await _incidents(stage)
     finally:
         worse.cancel()
+
+
+async def _incidents(stage: LiveStage) -> tuple[dict[str, Any], ...]:
+    return tuple(msgspec.json.decode(one.json) for one in await stage.incidents())
 
 
 async def _add_faults(site: LiveSite) -> None:

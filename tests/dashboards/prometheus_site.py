@@ -253,9 +253,9 @@ class PrometheusSite:
         """Return the series of an instant query."""
         return self._get("/api/v1/query", query=expr)["data"]["result"]
 
-    def ask_range(self, expr: str, seconds: int) -> list[Any]:
-        """Return the series of a range query over the last `seconds`."""
-        now = time.time()
+    def ask_range(self, expr: str, seconds: int, end: float | None = None) -> list[Any]:
+        """Return the series of a range query over the `seconds` before `end`, or before now."""
+        now = end or time.time()
         answer = self._get(
             "/api/v1/query_range", query=expr, start=str(now - seconds), end=str(now), step="1"
         )

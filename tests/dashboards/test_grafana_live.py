@@ -107,8 +107,11 @@ def test_every_variable_has_values(run: Live, one: Choice) -> None:
 @pytest.mark.parametrize("key", FAULTS)
 def test_alerts_fire_for_open_faults_only(run: Live, key: str) -> None:
     confirmed = {"confirmed", "acting", "recovering", "resolved"}
-    open_once = any(one["fault"] == key and one["state"] in confirmed for one in run.incidents)
-    assert bool(run.over_the_run(_grafana(alert_name(key)))) == open_once
+    must, may = (
+        any(one["fault"] == key and one["state"] in confirmed for one in incidents)
+        for incidents in (run.incidents, run.incidents_at_end)
+    )
+    assert must <= bool(run.until_the_end(_grafana(alert_name(key)))) <= may
     assert fault_expression(key) in _grafana(alert_name(key))
 
 

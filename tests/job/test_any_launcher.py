@@ -214,16 +214,19 @@ def begin(
     return name, {"job", "llm", *names.values()} - {name}
 
 
-@pytest.mark.parametrize("agent", [True, False], ids=["agent", "no agent"])
-@pytest.mark.parametrize("job", [{"OUTRIDER_JOB": "llm"}, {}], ids=["name", "no name"])
 @pytest.mark.parametrize(
-    "launcher", ["torchrun", "torchrun static", "slurm", "kubernetes", "shell"]
+    ("launcher", "job", "agent"),
+    [
+        pytest.param(launcher, job, agent, id=f"{launcher}-name={bool(job)}-agent={agent}")
+        for launcher in ("torchrun", "torchrun static", "slurm", "kubernetes", "shell")
+        for job in ({"OUTRIDER_JOB": "llm"}, {})
+        for agent in (True, False)
+        if launcher != "shell" or job or agent  # nothing would identify such a job
+    ],
 )
 def test_a_killed_rank_opens_an_incident_under_every_launcher(
     cluster: Cluster, launcher: str, job: dict[str, str], agent: bool
 ) -> None:
-    if launcher == "shell" and not job and not agent:
-        pytest.skip("such a job has neither a name nor an agent")
     # Without the socket in their environment, ranks of two nodes on one machine look like one node.
     cluster.start_agents(*(("n1", "n2") if agent else ("n1",)))
     name, others = begin(cluster, launcher, job, agent)
