@@ -5,8 +5,8 @@ A heartbeat is one UDP datagram: a MessagePack array, followed by 16 bytes of ke
 I/O; it needs msgspec (extra `cli`).
 """
 
-from collections.abc import Callable
-from typing import Any, Final, Literal
+from collections.abc import Callable, Iterable
+from typing import Annotated, Any, Final, Literal
 
 import msgspec
 
@@ -38,6 +38,11 @@ SENT_HEADER: Final = "Outrider-Sent"
 NODE_HEADER: Final = "Outrider-Node"
 #: HTTP header of a signal batch: the boot id that the clock of `SENT_HEADER` belongs to.
 BOOT_HEADER: Final = "Outrider-Boot"
+#: Format of signals and orders. 2 adds what large jobs need: ranges of ranks in orders, and one
+#: signal for the steps of a node's ranks. Each side uses it only with a peer that has named it.
+FORMAT: Final = 2
+#: HTTP header of a witness's acknowledgement: the format that it reads; absent: 1.
+FORMAT_HEADER: Final = "Outrider-Format"
 #: Errors that decoding untrusted bytes may raise. Input that is nested a thousand levels deep
 #: raises RecursionError, in unused fields too.
 UNREADABLE: Final = (msgspec.MsgspecError, UnicodeDecodeError, RecursionError)
@@ -73,6 +78,7 @@ class Heartbeat(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fie
     generation: int = 0
 
 
+_Rank = Annotated[int, msgspec.Meta(ge=0, le=1 << 20)]
 OrderName = Literal["probe", "copy", "publish", "drop", "stop", "restart", "release"]
 
 
@@ -86,6 +92,7 @@ class Order(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
             once.
         job: None: all jobs.
         ranks: empty: all ranks of `job` on the node.
+        rank_ranges: in place of `ranks`, the first rank and the end of each run of them.
         attempt: None: any. `drop` with an attempt: no later one may resume from its copies.
         fence: the cluster's fencing number; 0: none. An agent drops an order whose fence is below
             the highest that it has seen for that job.
@@ -110,6 +117,23 @@ class Order(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     reason: str | None = None
     without: tuple[str, ...] = ()
     resume: str | None = None
+    rank_ranges: tuple[tuple[_Rank, _Rank], ...] = ()
+
+    def with_listed_ranks(self) -> "Order":
+        """Return the order with `ranks` in place of `rank_ranges`."""
+        if not self.rank_ranges:
+            return self
+        ranks = tuple(rank for first, end in self.rank_ranges for rank in range(first, end))
+        return msgspec.structs.replace(self, ranks=ranks, rank_ranges=())
+
+
+def rank_ranges(ranks: Iterable[int]) -> tuple[tuple[int, int], ...]:
+    """Return the first rank and the end of each run of consecutive ranks."""
+    ranges: list[tuple[int, int]] = []
+    for rank in ranks:
+        first = ranges.pop()[0] if ranges and ranges[-1][1] == rank else rank
+        ranges.append((first, rank + 1))
+    return tuple(ranges)
 
 
 _heartbeat_encoder = msgspec.msgpack.Encoder()

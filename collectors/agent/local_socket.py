@@ -103,11 +103,20 @@ class ExitReport(msgspec.Struct, kw_only=True):
 
 
 class JobDescription(msgspec.Struct, kw_only=True):
-    """A launcher's description of a job that starts."""
+    """A launcher's description of a job that starts. It says in one of three ways where ranks are.
+
+    Attributes:
+        slots: node and GPU of each rank.
+        nodes: each node with the number of its ranks, which use its GPUs from 0.
+        members, world: rank and GPU of this node's ranks, and the number of all ranks.
+    """
 
     job: str
     attempt: int
-    slots: list[tuple[str, int]]
+    slots: list[tuple[str, int]] | msgspec.UnsetType = msgspec.UNSET
+    nodes: list[tuple[str, _Count]] | msgspec.UnsetType = msgspec.UNSET
+    members: list[tuple[_Count, _Count]] | msgspec.UnsetType = msgspec.UNSET
+    world: _Count | msgspec.UnsetType = msgspec.UNSET
     launch: _Launch | None = None
     groups: dict[str, list[list[int]]] = {}
     limits: dict[str, float] = {}
@@ -116,6 +125,10 @@ class JobDescription(msgspec.Struct, kw_only=True):
     spares: list[str] = []
     batch_host: str = ""
     fence: _Bytes = 0
+
+    def __post_init__(self) -> None:
+        if [self.slots, self.nodes, self.members].count(msgspec.UNSET) != 2:
+            raise ValueError("a job needs one of `slots`, `nodes` and `members`")
 
 
 class _Line(msgspec.Struct, kw_only=True):
@@ -323,7 +336,12 @@ class Connection:
             raise ValueError("hello was received already: open a new connection")
         if hello.hello == "launcher":
             self.role = "launcher"
-            answer = {"ok": True, "node": self._server.node, "acts": self._server.acts}
+            answer = {
+                "ok": True,
+                "node": self._server.node,
+                "acts": self._server.acts,
+                "parts": True,
+            }
             if hello.job and self._server.timeouts is not None:
                 answer["timeouts"] = msgspec.to_builtins(self._server.timeouts(hello.job))
             self.reply(answer)

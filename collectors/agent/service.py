@@ -340,7 +340,7 @@ class Agent:
     def _execute_all(self, witness: str, orders: list[Order]) -> None:
         for order in orders:
             if self.order_filter.accept(order):
-                self._execute(witness, order)
+                self._execute(witness, order.with_listed_ranks())
 
     def _execute(self, witness: str, order: Order) -> None:
         if order.order == "probe":

@@ -24,6 +24,8 @@ MEMORY_SIGNALS_MAX = 5_000
 #: Longest signal, bytes; a longer one loses its data and most of its text. A witness accepts
 #: batches of megabytes.
 SIGNAL_BYTES_MAX = 256 << 10
+#: The same for the description of a job, which names all its nodes.
+JOB_BYTES_MAX = 2 * SIGNAL_BYTES_MAX
 SEGMENT_BYTES = 1 << 20
 #: Time between checks for signals to write while memory is less than half full. Waking for each
 #: signal would cost more than writing it.
@@ -288,7 +290,7 @@ class Spool:
 
 def _encode(signal: Signal) -> bytes:
     body = _encoder.encode(signal)
-    if len(body) > SIGNAL_BYTES_MAX:
+    if len(body) > (JOB_BYTES_MAX if signal.kind == "job" else SIGNAL_BYTES_MAX):
         data: SignalData = {"cut_bytes": len(body)}
         if "attempt" in signal.data:
             data["attempt"] = signal.data["attempt"]
@@ -317,7 +319,7 @@ def read_segment(path: Path) -> list[SpoolEntry]:
     while offset + _ENTRY.size <= len(blob):
         number, size = _ENTRY.unpack_from(blob, offset)
         body = blob[offset + _ENTRY.size : offset + _ENTRY.size + size]
-        if len(body) < size or size > 2 * SIGNAL_BYTES_MAX:
+        if len(body) < size or size > JOB_BYTES_MAX:
             break
         entries.append(SpoolEntry(number, body))
         offset += _ENTRY.size + size

@@ -27,6 +27,7 @@ from collectors.agent.spool import Spool, SpoolEntry
 from outrider.config.witness import Member
 from outrider.wire import (
     BOOT_HEADER,
+    FORMAT,
     NODE_HEADER,
     SENT_HEADER,
     UNREADABLE,
@@ -387,14 +388,10 @@ class WitnessLink:
         self._batch_max = BATCH_SIGNALS_MAX
 
     def _poll_orders(self, connection: _Connection) -> None:
-        parameters = {
-            "node": self._node,
-            "after": self._last_order,
-            "wait": f"{self._wait_seconds:g}",
-        }
-        path = f"/v1/orders?{urlencode(parameters, quote_via=quote)}"
         started_at = time.monotonic()
-        status, answer = connection.exchange(f"GET {path}")
+        status, answer = connection.exchange(
+            orders_request(self._node, self._last_order, self._wait_seconds)
+        )
         if status != 200:
             raise _status_error(status)
         orders = decode_orders(answer)
@@ -405,6 +402,12 @@ class WitnessLink:
         elif time.monotonic() - started_at < min(0.1, self._wait_seconds):
             # A witness that does not hold the request must not cause a busy loop.
             self._stopping.wait(RETRY_SECONDS[0])
+
+
+def orders_request(node: str, after: int, wait_seconds: float) -> str:
+    """Return the request for a node's orders with a number above `after`."""
+    parameters = {"node": node, "after": after, "wait": f"{wait_seconds:g}", "format": FORMAT}
+    return f"GET /v1/orders?{urlencode(parameters, quote_via=quote)}"
 
 
 def _status_error(status: int) -> HttpError:

@@ -14,6 +14,7 @@ import msgspec
 import structlog
 
 from detectors.core.table_shares import eviction_candidates
+from detectors.witness.job_descriptions import Slots
 from detectors.witness.job_membership import JobAssembler, LauncherPrecedence, typed_job
 from detectors.witness.journal import EVENTS, AcknowledgedStore, Journal
 from detectors.witness.ledger.protocol import (
@@ -101,6 +102,8 @@ class EngineRunner:
         self._assembler = JobAssembler()
         self._precedence = LauncherPrecedence(fleet.jobs)
         self._job_signals: dict[str, Signal] = {}
+        #: Job -> the nodes that have sent its description in `_job_signals`.
+        self._describers: dict[str, set[str | None]] = {}
         #: What must be written to the ledger.
         self._new_jobs: dict[str, Signal] = {}
         self._votes: dict[tuple[str, str], Vote | WitnessView] = {}
@@ -176,8 +179,9 @@ class EngineRunner:
             with self.surviving("job"):
                 whole = self._typed(signal)
                 if whole is not None and "members" in whole.data:
-                    whole = self._assembler.add(whole)
-                if whole is not None:
+                    # A launcher's part only agrees to the description that its deputies send.
+                    whole = None if whole.source == "launcher" else self._assembler.add(whole)
+                if whole is not None and not self._is_echo(whole):
                     self._observe_job(whole, now)
         elif self._observe(signal, now) and signal.kind != "heartbeat":
             self._notify(signal)
@@ -238,6 +242,18 @@ class EngineRunner:
 
     # --- jobs ---
 
+    def _is_echo(self, signal: Signal) -> bool:
+        """Return whether one more node sends the description of a large job that is known."""
+        name = str(signal.job)
+        known = self._job_signals.get(name)
+        if known is None or not isinstance(signal.data.get("slots"), Slots):
+            return False
+        nodes = self._describers[name]
+        if signal.node in nodes or _description(known) != _description(signal):
+            return False
+        nodes.add(signal.node)
+        return True
+
     def _observe_job(self, whole: Signal, now: float) -> None:
         signal = self._precedence.filter(whole)
         if signal is not None and self._observe(signal, now):
@@ -257,12 +273,13 @@ class EngineRunner:
         if known is not None and is_earlier_start((launch, attempt), (known.launch, known.attempt)):
             return
         before = self._job_signals.get(signal.job)
-        if before is None or (before.value, before.data) != (signal.value, signal.data):
+        if before is None or _description(before) != _description(signal):
             self._new_jobs[signal.job] = signal
             if self.store is not None:
                 self.store.add_job(signal)
             self._ready.set()
         self._job_signals[signal.job] = signal
+        self._describers[signal.job] = {signal.node}
         self.jobs[signal.job] = Job(
             job=signal.job,
             slots=tuple((node, gpu) for node, gpu in slots),
@@ -300,6 +317,7 @@ class EngineRunner:
         self.jobs.pop(job, None)
         self._job_signals.pop(job, None)
         self._new_jobs.pop(job, None)
+        self._describers.pop(job, None)
         self._assembler.forget(job)
         self._precedence.forget(job)
         if self.store is not None:
@@ -403,6 +421,11 @@ def urgency(vote: Vote | WitnessView) -> int:
     """Return what sorts votes: views first, for they are few, then by response."""
     views_first = -len(RESPONSES)
     return views_first if isinstance(vote, WitnessView) else -RESPONSES.index(vote.response)
+
+
+def _description(job: Signal) -> tuple[object, ...]:
+    """Return what a `job` signal says, without when it was made."""
+    return job.value, job.source, {**job.data, "observed_s": None}
 
 
 def _start_of(job: Signal) -> tuple[str, int]:

@@ -13,17 +13,14 @@ from typing import Any
 import msgspec
 
 from detectors.core.table_shares import eviction_candidates
+from detectors.witness.job_descriptions import MEMBERS_MAX, WORLD_MAX, Slots
 from outrider.fleet import Job
 from outrider.rank_environment import is_earlier_start, is_later_start
 from outrider.signals import JobPayload, Signal, validate
 
 #: Jobs remembered; the one reported least recently is dropped first.
 JOBS_MAX = 256
-#: Ranks of one job; a larger world size is a broken environment.
-WORLD_MAX = 200_000
 ATTEMPT_MAX = 1 << 30
-#: Ranks on one node.
-MEMBERS_MAX = 1024
 #: How often an unchanged job is published again, seconds; its nodes report as often.
 REFRESH_SECONDS = 300.0
 #: Pause after a large job was published, seconds for each rank above the first 500. Publishing
@@ -209,6 +206,10 @@ def typed_job(signal: Signal) -> Signal | None:
 
     Keys that `JobPayload` does not declare are kept if they hold text or an integer.
     """
+    slots = signal.data.get("slots")
+    if isinstance(slots, Slots) and "members" not in signal.data:
+        rest = typed_job(msgspec.structs.replace(signal, data={**signal.data, "slots": ()}))
+        return rest and msgspec.structs.replace(rest, data={**rest.data, "slots": slots})
     valid, payload, _ = validate(signal)
     if payload is None or ("slots" in signal.data and "slots" not in valid.data):
         return None

@@ -20,6 +20,7 @@ from typing import Any, Final
 
 from msgspec import structs
 
+from detectors.witness.job_descriptions import Slots
 from detectors.witness.job_membership import typed_job
 from outrider.fleet import Job
 from outrider.rank_environment import is_later_start
@@ -45,6 +46,8 @@ JOBS_OF_NODE_MAX: Final = 64
 JOBS_MAX: Final = 10_000
 #: A job counts for its node while it runs, and at least this long after a report, seconds.
 JOB_COUNTS_SECONDS: Final = 60.0
+#: If more nodes wait for a job, a report that changes nothing leaves them to the next tick.
+RETRIED_AT_ONCE_MAX: Final = 64
 #: Characters of a submission's name that a warning shows.
 LAUNCH_LENGTH_MAX: Final = 128
 
@@ -77,12 +80,11 @@ class _Waiting:
     """What waits of one node about one job, each with the time when it was received.
 
     Attributes:
-        awaits: a node whose report was missing at the last check.
+        reports: its description of the whole job and its report of its own ranks, oldest first.
     """
 
-    report: tuple[float, Signal] | None = None
+    reports: list[tuple[float, Signal, JobReport]] = field(default_factory=list)
     signals: deque[tuple[float, Signal]] = field(default_factory=lambda: deque(maxlen=WAITING_MAX))
-    awaits: str = ""
 
 
 class NodeRights:
@@ -114,6 +116,8 @@ class NodeRights:
         self._reported_by: dict[str, OrderedDict[str, float]] = {}
         self._waiting: OrderedDict[str, dict[str, _Waiting]] = OrderedDict()
         self._members_of: dict[str, tuple[Job, frozenset[str]]] = {}
+        #: Job -> a node whose report was missing at the last check of a description.
+        self._awaited: dict[str, str] = {}
         #: Job -> another submission of that name that makes steps, and when it last did.
         self._duplicates: OrderedDict[str, tuple[str, float]] = OrderedDict()
         self.assigned: Mapping[str, set[str]] = {}
@@ -152,8 +156,15 @@ class NodeRights:
         elif not self._make_room(node, job, now):
             self.refused["too_many_jobs"] += 1
         else:
-            self._note(node, report, now)
-            self._queue(job, node).report = (now, report)
+            new = self._note(node, report, now)
+            waiting = self._queue(job, node)
+            # Few nodes describe a large job, so the reports of their ranks must not displace that.
+            waiting.reports = [
+                (received, earlier, old)
+                for received, earlier, old in waiting.reports
+                if old.nodes and not new.nodes and old.start == new.start
+            ]
+            waiting.reports.append((now, report, new))
             yield from self._retry(job, node, now)
 
     def _admit_of_job(self, node: str, signal: Signal, job: str, now: float) -> Iterator[Signal]:
@@ -177,6 +188,7 @@ class NodeRights:
 
     def advance(self, now: float) -> Iterator[Signal]:
         """Yield signals that have waited and may be judged now; drop those that are too old."""
+        self._awaited = {job: node for job, node in self._awaited.items() if job in self._waiting}
         for job in list(self._waiting):
             for node in list(self._waiting.get(job, ())):
                 yield from self._retry(job, node, now)
@@ -223,23 +235,27 @@ class NodeRights:
     def _retry(self, job: str, node: str, now: float) -> Iterator[Signal]:
         """Yield what one node may report now; if that is the job itself, also what others may."""
         waiting = self._waiting.get(job, {}).get(node)
-        had_report = waiting is not None and waiting.report is not None
+        reports = len(waiting.reports) if waiting is not None else 0
+        known = self._jobs.get(job)
         yield from self._retry_node(job, node, now)
-        if waiting is not None and had_report and waiting.report is None:
-            for other in list(self._waiting.get(job, ())):
+        if waiting is None or len(waiting.reports) == reports:
+            return
+        others = self._waiting.get(job, ())
+        if len(others) <= RETRIED_AT_ONCE_MAX or self._jobs.get(job) is not known:
+            for other in list(others):
                 yield from self._retry_node(job, other, now)
 
     def _retry_node(self, job: str, node: str, now: float) -> Iterator[Signal]:
         waiting = self._waiting.get(job, {}).get(node)
         if waiting is None:
             return
-        if waiting.report is not None:
-            received, report = waiting.report
-            if self._may_describe(job, node, waiting, now - received):
-                waiting.report = None
-                yield structs.replace(report, t=now)
-            elif now - received >= REPORT_SECONDS:
-                waiting.report = None
+        for _ in range(len(waiting.reports)):
+            received, signal, report = entry = waiting.reports.pop(0)
+            if self._may_describe(job, node, report, now - received):
+                yield structs.replace(signal, t=now)
+            elif now - received < REPORT_SECONDS:
+                waiting.reports.append(entry)
+            else:
                 self.refused["unconfirmed_job"] += 1
         for _ in range(len(waiting.signals)):
             received, signal = waiting.signals.popleft()
@@ -250,7 +266,7 @@ class NodeRights:
                 waiting.signals.append((received, signal))
             else:
                 self.refused["foreign_rank"] += 1
-        if waiting.report is None and not waiting.signals:
+        if not waiting.reports and not waiting.signals:
             queues = self._waiting.get(job, {})
             queues.pop(node, None)
             if not queues:
@@ -299,8 +315,8 @@ class NodeRights:
                 if not table[job]:
                     del table[job]
 
-    def _note(self, node: str, signal: Signal, now: float) -> None:
-        """Keep what a node says of a job."""
+    def _note(self, node: str, signal: Signal, now: float) -> JobReport:
+        """Keep what a node says of a job, and return it."""
         name = str(signal.job)
         reports = self._reports.setdefault(name, {})
         self._reports.move_to_end(name)
@@ -316,35 +332,38 @@ class NodeRights:
             self._forget(node, next(iter(mine)))
         if len(self._reports) > JOBS_MAX:
             self._reports.popitem(last=False)
+        return report
 
-    def _may_describe(self, name: str, node: str, waiting: _Waiting, waited: float) -> bool:
+    def _may_describe(self, name: str, node: str, report: JobReport, waited: float) -> bool:
         """Return whether a node's report of a job can be taken as it is."""
         reports = self._reports.get(name, {})
-        report = reports.get(node)
-        if report is None:
+        if node not in reports:
             return False  # the node has reported many other jobs since
-        is_late = waited >= MAJORITY_SECONDS
-        assigned = self.assigned.get(name, ())
-        awaits = "" if waiting.awaits in assigned else waiting.awaits
-        if awaits in report.nodes and self._is_missing(awaits, reports) and not is_late:
-            return False
         members = self._members(name)
-        if members and assigned:
+        assigned = self.assigned.get(name, ()) if members else ()
+        if members and node not in members and node not in assigned:
             members = members.union(assigned)
-        if members and node not in members and not self._is_vouched_for(name, node, members):
-            if not self._is_over(name) and not _outnumber(report, reports, members):
-                return False
-            members = frozenset()
-        others = report.nodes - members - {node}
+            if not self._is_vouched_for(name, node, report, members):
+                if not self._is_over(name) and not _outnumber(report, reports, members):
+                    return False
+                members, assigned = frozenset(), ()
+        is_late = waited >= MAJORITY_SECONDS
+        awaited = self._awaited.get(name, "")
+        is_needed = awaited in report.nodes and awaited not in members and awaited not in assigned
+        if is_needed and self._is_missing(awaited, reports) and not is_late:
+            return False
+        others = (report.nodes - members).difference(assigned, (node,))
         missing = [one for one in others if self._is_missing(one, reports)]
-        waiting.awaits = missing[0] if missing else ""
+        if missing:
+            self._awaited[name] = missing[0]
         agreeing = len(others) + 1 - len(missing)
         return not missing or (is_late and agreeing >= 2 and agreeing > len(missing))
 
-    def _is_vouched_for(self, name: str, node: str, members: frozenset[str]) -> bool:
+    def _is_vouched_for(
+        self, name: str, node: str, report: JobReport, members: frozenset[str]
+    ) -> bool:
         """Return whether members report the same start, with this node or with room for it."""
         reports = self._reports[name]
-        report = reports[node]
         same = {
             member: other
             for member, other in reports.items()
@@ -408,11 +427,13 @@ def _read_report(node: str, signal: Signal, before: JobReport | None) -> JobRepo
     data = signal.data
     attempt = data.get("base", signal.value)
     start = (str(data.get("launch") or ""), _integer(attempt))
-    slots = [one for one in _pairs(data.get("slots")) if isinstance(one[0], str)]
-    nodes = frozenset(str(name) for name, _ in slots)
-    if before is not None and before.nodes == nodes:
-        nodes = before.nodes  # one set for all nodes of a large job
-    ranks = [rank for rank, (name, _) in enumerate(slots) if name == node]
+    slots = data.get("slots")
+    if not isinstance(slots, Slots):
+        slots = Slots(one for one in _pairs(slots) if isinstance(one[0], str))
+    nodes = slots.nodes
+    if before is not None and before.nodes is not nodes and before.nodes == nodes:
+        nodes = before.nodes  # one set for all nodes of a job
+    ranks = slots.ranks_of.get(node)
     members = [rank for rank, _ in _pairs(data.get("members")) if isinstance(rank, int)]
     return JobReport(
         start,

@@ -42,6 +42,7 @@ from detectors.witness.ledger.protocol import (
 from detectors.witness.metrics import Metrics, Reading
 from detectors.witness.node_rights import NodeRights
 from detectors.witness.operator_input import MOVED, RELEASED, REVOKED
+from detectors.witness.order_board import OrderBoard
 from detectors.witness.power import PowerProbes
 from detectors.witness.recent_state import RecentState
 from detectors.witness.views import (
@@ -272,7 +273,7 @@ class Witness:
             self.status,
             self.recent_state,
         )
-        self.order_board = agents.OrderBoard(self.ledger)
+        self.order_board = OrderBoard(self.ledger)
         self.receiver: HeartbeatReceiver | None = None
         self.tls: ReloadingContext | None = None
         self.lag_seconds = 0.0

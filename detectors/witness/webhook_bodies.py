@@ -21,7 +21,7 @@ from outrider.incidents import (
 )
 from outrider.signals import Subject
 from outrider.standstill_text import full_text
-from outrider.wire import JsonObject, Order
+from outrider.wire import JsonObject, Order, rank_ranges
 
 #: Action -> webhook type (docs/reference/contracts.md).
 TYPES: Final[dict[ActionName, str]] = {
@@ -284,12 +284,16 @@ def probe_orders(request: ProbeRequest, fleet: Fleet, ports: tuple[int, int]) ->
 
 
 def copy_orders(request: CopyRequest, job: Job | None) -> list[OrderTo]:
-    """Return one order for each node of the job."""
+    """Return the order for the nodes of the job."""
     order = Order(
         number=0, id=request.decision_id, order="copy", job=request.job, reason=request.reason
     )
-    nodes = sorted({node for node, _ in job.slots}) if job else []
-    return [OrderTo(to=node, order=order, keep_seconds=COPY_SECONDS) for node in nodes]
+    return _to_nodes_of(job, order, COPY_SECONDS)
+
+
+def _to_nodes_of(job: Job | None, order: Order, keep_seconds: float) -> list[OrderTo]:
+    nodes = tuple(sorted({node for node, _ in job.slots})) if job else ()
+    return [OrderTo(nodes=nodes, order=order, keep_seconds=keep_seconds)] if nodes else []
 
 
 def action_orders(action: Action, jobs: dict[str, Job]) -> list[OrderTo]:
@@ -306,9 +310,7 @@ def action_orders(action: Action, jobs: dict[str, Job]) -> list[OrderTo]:
         case RestartTarget() as restart if restart.resume.rule == "last_good":
             name = f"{action.decision_id}.drop"
             order = Order(number=0, id=name, order="drop", job=restart.job, attempt=restart.attempt)
-            slots = jobs[restart.job].slots if restart.job in jobs else ()
-            nodes = sorted({node for node, _ in slots})
-            return [OrderTo(to=node, order=order, keep_seconds=COPY_SECONDS) for node in nodes]
+            return _to_nodes_of(jobs.get(restart.job), order, COPY_SECONDS)
         case NodeTarget(node=node) if action.action == "quarantine":
             order = Order(
                 number=0,
@@ -337,7 +339,7 @@ def _publish_orders(action: Action, target: SnapshotTarget, job: Job | None) -> 
         id=action.decision_id,
         order="publish",
         job=job.job,
-        ranks=target.ranks,
+        rank_ranges=rank_ranges(target.ranks),
         attempt=target.attempt,
         step=target.step,
         fence=action.fence,
@@ -346,20 +348,14 @@ def _publish_orders(action: Action, target: SnapshotTarget, job: Job | None) -> 
         reason=action.reason,
     )
     # Also the nodes of lost ranks: their agents have the copies that these ranks made.
-    nodes = sorted({node for node, _ in job.slots})
-    return [OrderTo(to=node, order=order, keep_seconds=action.deadline_seconds) for node in nodes]
+    return _to_nodes_of(job, order, action.deadline_seconds)
 
 
 def drop_orders(incident: str, jobs: list[Job]) -> list[OrderTo]:
     """Return orders to drop the early copies that a refuted suspicion caused."""
-    return [
-        OrderTo(
-            to=node,
-            order=Order(
-                number=0, id=f"{incident}.drop", order="drop", job=job.job, incident=incident
-            ),
-            keep_seconds=DROP_SECONDS,
-        )
-        for job in jobs
-        for node in sorted({node for node, _ in job.slots})
-    ]
+    orders: list[OrderTo] = []
+    for job in jobs:
+        name = f"{incident}.drop" if job is jobs[0] else f"{incident}.drop.{len(orders)}"
+        order = Order(number=0, id=name, order="drop", job=job.job, incident=incident)
+        orders += _to_nodes_of(job, order, DROP_SECONDS)
+    return orders

@@ -15,6 +15,7 @@ from typing import Final
 
 import msgspec
 
+from outrider.launcher.deputies import DEPUTIES
 from outrider.launcher.messages import RestartOrder, Start
 from outrider.rank_environment import MEMORY_DIR, RUN_DIR
 from outrider.safe_paths import check_listener
@@ -56,7 +57,9 @@ class AgentLink:
         self._on_release = on_release
         self._writer: asyncio.StreamWriter | None = None
         self._pending: deque[bytes] = deque(maxlen=PENDING_MAX)
-        self._description: bytes = b""
+        self._described: tuple[str, Start] | None = None
+        #: The agent reads descriptions with `nodes` or `members` in place of `slots`.
+        self._takes_parts = False
         self._task: asyncio.Task[None] | None = None
         self._answered = asyncio.Event()
         self._node = ""
@@ -79,41 +82,21 @@ class AgentLink:
             self._task.cancel()
 
     def describe(self, job: str, start: Start, *, at_once: bool = True) -> None:
-        """Report an attempt: the place of every rank. Not `at_once`: only to the next agent."""
-        slots = [
-            [node, gpu]
-            for node, count in zip(start.slots, start.ranks, strict=True)
-            for gpu in range(count)
-        ]
-        body = {
-            "job": job,
-            "launch": start.launch,
-            "attempt": start.attempt,
-            "slots": slots,
-            "fence": start.fence,
-            "spares": start.spares,
-            "launcher": True,
-            "batch_host": self._batch_host,
-        }
-        self._description = json.dumps({"job": body}).encode() + b"\n"
-        if at_once:
-            self._send(self._description)
+        """Report an attempt. Not `at_once`: only to the next agent."""
+        self._described = (job, start)
+        if at_once and self._writer is not None and not self._writer.is_closing():
+            self._writer.write(self._description())
+
+    def _description(self) -> bytes:
+        if self._described is None:
+            return b""
+        return description_line(*self._described, self._batch_host, is_short=self._takes_parts)
 
     def report_exit(
         self, job: str, start: Start, rank: int, pid: int, code: int, *, ended: bool
     ) -> None:
         """Report a rank's end. `ended`: this launcher ended it."""
-        body: dict[str, object] = {
-            "job": job,
-            "launch": start.launch,
-            "attempt": start.attempt,
-            "slot": rank,
-            "rank": rank,
-            "pid": pid,
-            "code": code,
-            "reason": "cancelled" if ended else None,
-        }
-        self._send(json.dumps({"exit": body}).encode() + b"\n")
+        self._send(exit_line(job, start, rank, pid, code, ended=ended))
 
     def _send(self, line: bytes) -> None:
         if self._writer is not None and not self._writer.is_closing():
@@ -137,11 +120,11 @@ class AgentLink:
             answer = json.loads(await reader.readline())
             self._node = str(answer.get("node", ""))
             self.site_acts = bool(answer.get("acts"))
+            self._takes_parts = bool(answer.get("parts"))
             with contextlib.suppress(msgspec.ValidationError):
                 self.timeouts = msgspec.convert(answer.get("timeouts"), SiteTimeouts)
             # An agent that was restarted does not know the running attempt.
-            pending = [line for line in self._pending if line != self._description]
-            for line in [self._description, *pending]:
+            for line in [self._description(), *self._pending]:
                 writer.write(line)
             self._pending.clear()
             self._writer = writer
@@ -165,6 +148,49 @@ class AgentLink:
                         pass
         finally:
             writer.close()
+
+
+def description_line(job: str, start: Start, batch_host: str, *, is_short: bool) -> bytes:
+    """Return the line that describes an attempt: the place of every rank that `start` names.
+
+    Args:
+        is_short: the agent reads the forms for large jobs. If not, only deputies describe the job.
+    """
+    body: dict[str, object] = {
+        "job": job,
+        "launch": start.launch,
+        "attempt": start.attempt,
+        "fence": start.fence,
+        "spares": start.spares,
+        "launcher": True,
+        "batch_host": batch_host,
+    }
+    nodes = list(zip(start.slots, start.ranks, strict=True))
+    if start.is_part and not is_short:
+        return b""
+    if start.is_part:
+        body["members"] = [[start.first_rank(0) + gpu, gpu] for gpu in range(start.ranks[0])]
+        body["world"] = start.world
+    elif is_short and len(nodes) > DEPUTIES:
+        body["nodes"] = nodes
+    else:
+        body["slots"] = [[node, gpu] for node, count in nodes for gpu in range(count)]
+    return json.dumps({"job": body}, separators=(",", ":")).encode() + b"\n"
+
+
+def exit_line(job: str, start: Start, rank: int, pid: int, code: int, *, ended: bool) -> bytes:
+    """Return the line that reports a rank's end. `ended`: its launcher ended it."""
+    body: dict[str, object] = {
+        "job": job,
+        "launch": start.launch,
+        "attempt": start.attempt,
+        "slot": rank,
+        "rank": rank,
+        "pid": pid,
+        "code": code,
+        "reason": "cancelled" if ended else None,
+    }
+    return json.dumps({"exit": body}).encode() + b"\n"
 
 
 def default_socket(environment: dict[str, str]) -> str:

@@ -13,11 +13,13 @@ launcher reports that a rank is writing a snapshot.
 import math
 from dataclasses import dataclass, field
 from enum import StrEnum
+from itertools import accumulate
 from typing import Final, assert_never
 
 from msgspec.structs import replace
 
 from outrider.launcher.checkpoint_use import Evidence
+from outrider.launcher.deputies import DEPUTIES, choose_deputies, layout_parts, start_parts
 from outrider.launcher.messages import (
     Checkpoints,
     Claim,
@@ -119,6 +121,7 @@ class Node:
         finished: its ranks that ended with status 0.
         leaving: it was asked to end.
         may_live: it has not connected since a takeover that only silence led to.
+        part: the part of the layout that it has; None: it has the whole one, or none.
     """
 
     join: Join
@@ -129,6 +132,7 @@ class Node:
     finished: set[int] = field(default_factory=set)
     leaving: bool = False
     may_live: bool = False
+    part: Layout | None = None
 
     def is_silent(self, now: float) -> bool:
         """Return whether it has sent no message for some time."""
@@ -179,6 +183,8 @@ class Coordinator:
         self._failed_at_start: int | None = None
         self._took_over = False
         self._unfinished = 0  # ranks of the running attempt
+        #: Node that has a slot -> its first rank.
+        self._first_ranks: dict[str, int] = {}
         self._members_changed = False
         self._layout_t = now
         self._out: list[tuple[str, ToLauncher]] = []
@@ -191,24 +197,25 @@ class Coordinator:
         self = cls(plan, node, now)
         self.layout = replace(layout, coordinator=node)
         self._took_over = True
+        self._index_slots()
+        counts = dict(zip(layout.slots, layout.ranks, strict=True))
         for number, member in enumerate(layout.members):
-            ranks = dict(zip(layout.slots, layout.ranks, strict=True)).get(member.node, 0)
             join = Join(
                 job=plan.job,
                 node=member.node,
                 address=member.address,
                 port=member.port,
-                ranks=ranks,
+                ranks=counts.get(member.node, 0),
                 master_port=0,
             )
             lost_t = now + TAKEOVER_SECONDS - RECONNECT_SECONDS
             if member.node == layout.coordinator:
                 lost_t = now
             self.nodes[member.node] = Node(join, number, now, lost_t=lost_t, may_live=after_silence)
-            if layout.running and member.node in layout.slots:
+            if layout.running and member.node in counts:
                 self.nodes[member.node].running = layout.attempt
         for name in set(layout.slots) - set(self.nodes):  # gone before the last layout
-            ranks = layout.ranks[layout.slots.index(name)]
+            ranks = counts[name]
             join = Join(job=plan.job, node=name, address="", port=0, ranks=ranks, master_port=0)
             self.nodes[name] = Node(join, len(self.nodes), now, lost_t=now)
         if layout.running:
@@ -235,7 +242,7 @@ class Coordinator:
                 self._on_order(message, now)
             case Leaving():
                 self.nodes[node].leaving = True
-                if self.phase is Phase.RUNNING and node in self.layout.slots:
+                if self.phase is Phase.RUNNING and node in self._first_ranks:
                     self._fail(f"{node} leaves: {message.reason}", 143, now)
             case Ping():
                 if message.writing and self.nodes[node].running == self.layout.attempt:
@@ -246,17 +253,18 @@ class Coordinator:
                 assert_never(message)
         if node in self.nodes:
             self.nodes[node].heard_t = now
-        # Thousands of launchers join and end at once, and send a sign of life each second: then the
-        # next tick is soon enough.
-        if isinstance(message, Join | Ended | Ping) and len(self.nodes) > SMALL_JOB:
-            return self._take_messages()
-        return self.advance(now)
+        return self.advance(now) if isinstance(message, RestartOrder) else self._after_event(now)
 
     def disconnected(self, node: str, now: float) -> list[tuple[str, ToLauncher]]:
         """Handle a broken connection."""
         if node in self.nodes:
             self.nodes[node].lost_t = now
-        return self.advance(now)
+        return self._after_event(now)
+
+    def _after_event(self, now: float) -> list[tuple[str, ToLauncher]]:
+        # Thousands of launchers join, fail and end at once, and send a sign of life each second:
+        # then the next tick is soon enough.
+        return self._take_messages() if len(self.nodes) > SMALL_JOB else self.advance(now)
 
     def advance(self, now: float) -> list[tuple[str, ToLauncher]]:
         """Do what is due at this time and return the messages to send."""
@@ -320,11 +328,13 @@ class Coordinator:
             master_port=port if port and layout.restarts == 0 else master.master_port,
             discarded_attempt=layout.discarded_attempt,
         )
-        for name in layout.slots:
+        deputies = set(self._members()[:DEPUTIES])
+        for name, part in zip(layout.slots, start_parts(start), strict=True):
             node = self.nodes[name]
             node.running = layout.attempt
             node.finished.clear()
-            self._out.append((name, start))
+            takes_part = node.join.takes_parts and name not in deputies
+            self._out.append((name, part if takes_part else start))
         self._unfinished = sum(layout.ranks)
         self._writing_t = -math.inf
         self._enter(Phase.RUNNING, now)
@@ -364,7 +374,7 @@ class Coordinator:
         if join.attempt and (join.attempt != layout.attempt or self.phase is not Phase.RUNNING):
             stop = Stop(attempt=join.attempt, grace_seconds=0.0, reason="its attempt is over")
             self._out.append((join.node, stop))
-        elif self.phase is Phase.RUNNING and join.node in layout.slots and not join.attempt:
+        elif self.phase is Phase.RUNNING and join.node in self._first_ranks and not join.attempt:
             self._fail(f"the launcher of {join.node} was started again", 1, now)
         self._members_changed = True
 
@@ -378,8 +388,7 @@ class Coordinator:
             if not self._unfinished:
                 self._finish(0, "", now)
             return
-        first = sum(self.layout.ranks[: self.layout.slots.index(name)])
-        rank = first + exit_.local_rank
+        rank = self._first_ranks[name] + exit_.local_rank
         how = f"signal {-exit_.code}" if exit_.code < 0 else f"status {exit_.code}"
         text = f"rank {rank} on {name} ended with {how}"
         code = 128 - exit_.code if exit_.code < 0 else exit_.code
@@ -525,9 +534,9 @@ class Coordinator:
         """End the running attempt on all nodes."""
         attempt = self.layout.attempt
         self.layout = replace(self.layout, running=False)
+        stop = Stop(attempt=attempt, grace_seconds=grace_seconds, reason=reason)
         for name, node in self.nodes.items():
             if node.running and node.lost_t is None:
-                stop = Stop(attempt=attempt, grace_seconds=grace_seconds, reason=reason)
                 self._out.append((name, stop))
         self._stop_by = now + grace_seconds + KILL_SECONDS
         self._stop_is_graceful = grace_seconds > 0
@@ -577,6 +586,7 @@ class Coordinator:
                 slots=slots,
                 ranks=tuple(self.nodes[name].join.ranks for name in slots),
             )
+            self._index_slots()
             self._enter(Phase.PREPARING, now)
         elif now - self._since > self.plan.node_seconds:
             reason = f"{self._nodes_text(now)} after {self.plan.node_seconds:g} s"
@@ -584,6 +594,10 @@ class Coordinator:
         elif now - max(self._since, self._reported_t) > REPORT_SECONDS:
             self._reported_t = now
             self.log.append(f"waiting for launchers: {self._nodes_text(now)} are ready")
+
+    def _index_slots(self) -> None:
+        firsts = accumulate(self.layout.ranks, initial=0)
+        self._first_ranks = dict(zip(self.layout.slots, firsts, strict=False))
 
     def _nodes_text(self, now: float) -> str:
         """Return how many of the needed nodes can run ranks, such as `3 of 4 nodes`."""
@@ -615,10 +629,11 @@ class Coordinator:
         usable = self._usable(now)
         if not self.layout.slots:
             return self._first_slots(usable, now)
-        free = [name for name in usable if name not in self.layout.slots]
+        free = [name for name in usable if name not in self._first_ranks]
+        is_usable = set(usable).__contains__
         slots: list[str | None] = []
         for name, ranks in zip(self.layout.slots, self.layout.ranks, strict=True):
-            chosen: str | None = name if name in usable else None
+            chosen: str | None = name if is_usable(name) else None
             if chosen is None:
                 fits = (one for one in free if self.nodes[one].join.ranks == ranks)
                 chosen = next(fits, None)
@@ -660,25 +675,40 @@ class Coordinator:
         return [name for _, name in sorted(found)]
 
     def _spares(self, now: float) -> tuple[str, ...]:
-        slots = set(self.layout.slots)
-        return tuple(name for name in self._usable(now) if name not in slots)
+        return tuple(name for name in self._usable(now) if name not in self._first_ranks)
+
+    def _members(self) -> list[str]:
+        """Return the launchers that take part, first the deputies in the order of takeovers."""
+        places = {name: place for place, name in enumerate(self.layout.slots)}
+        without = set(self.layout.without)
+        names = [
+            name for name, node in self.nodes.items() if node.lost_t is None and name not in without
+        ]
+        names.sort(key=lambda name: places.get(name, len(places) + self.nodes[name].number))
+        return list(dict.fromkeys([*choose_deputies(names, len(places)), *names]))
 
     def _publish_layout(self, now: float) -> None:
-        """Send every launcher what it needs to take over."""
+        """Send the deputies what they need to take over, and the others what is new to them."""
         self._members_changed = False
         self._layout_t = now
-        # The first slots come first: the site's orders go to them.
-        places = {name: place for place, name in enumerate(self.layout.slots)}
-        ordered = sorted(
-            self.nodes.items(), key=lambda item: places.get(item[0], len(places) + item[1].number)
-        )
-        members = tuple(
-            Member(name, node.join.address, node.join.port)
-            for name, node in ordered
-            if node.lost_t is None and name not in self.layout.without
-        )
+        names = self._members()
+        joins = (self.nodes[name].join for name in names)
+        members = tuple(Member(join.node, join.address, join.port) for join in joins)
         self.layout = replace(self.layout, members=members, spares=self._spares(now))
-        self._out += [(name, self.layout) for name, node in ordered if node.lost_t is None]
+        connected = [name for name, node in self.nodes.items() if node.lost_t is None]
+        whole = {*names[:DEPUTIES], self.layout.coordinator}
+        for name, part in zip(connected, layout_parts(self.layout, connected), strict=True):
+            node = self.nodes[name]
+            if name in whole or len(connected) <= DEPUTIES:
+                node.part = None
+                self._out.append((name, self.layout))
+                continue
+            # A launcher of an earlier release reports these spares as those of the job.
+            reports_spares = node.running and not node.join.takes_parts
+            own = replace(part, spares=self.layout.spares) if reports_spares else part
+            if own != node.part:
+                node.part = own
+                self._out.append((name, own))
 
     def _enter(self, phase: Phase, now: float) -> None:
         self.phase = phase

@@ -1,7 +1,7 @@
 """A launcher's connection to its job's coordinator, which runs here or on another node.
 
 One of the launchers also runs the coordinator. The others connect to it; when it is gone, the next
-in the order of the last layout takes over.
+of the deputies, in the order of the last layout, takes over.
 
 A launcher that starts late, on a repaired node or in a new pod, knows only the job's endpoint. So a
 launcher that took over writes its address into the job's folder of snapshots, which all nodes
@@ -11,6 +11,7 @@ share. The file is a hint: it counts only while a coordinator answers there.
 import asyncio
 import contextlib
 import itertools
+import resource
 import threading
 import time
 from collections.abc import Awaitable, Callable
@@ -44,6 +45,10 @@ from outrider.wire import UNREADABLE
 
 #: Longest line on a connection: a layout of 10,000 nodes.
 LINE_BYTES_MAX: Final = 8 << 20
+#: Connections that wait to be accepted: all launchers of a job connect within a second.
+BACKLOG: Final = 8192
+#: Files that a coordinating launcher has open besides one for each other launcher.
+OWN_FILES: Final = 64
 #: How often the coordinator looks at the time, and how often signs of life are sent, seconds.
 TICK_SECONDS: Final = 0.1
 PING_SECONDS: Final = 1.0
@@ -205,6 +210,7 @@ class CoordinatorLink:
     async def open(self, node: str) -> bool:
         """Follow the job's coordinator, or be the first one. Return False if the job has ended."""
         self._node = node
+        _allow_connections(self._options.plan.nodes_max)
         everywhere = "::" if ":" in self._options.address else "0.0.0.0"  # noqa: S104
         self._server = await self._listen(everywhere, 0)
         self.port = self._server.sockets[0].getsockname()[1]
@@ -304,7 +310,7 @@ class CoordinatorLink:
             with contextlib.suppress(asyncio.CancelledError):
                 await self._serve(reader, writer)
 
-        return await asyncio.start_server(serve, host, port, limit=LINE_BYTES_MAX)
+        return await asyncio.start_server(serve, host, port, limit=LINE_BYTES_MAX, backlog=BACKLOG)
 
     async def _listen_as_first(self) -> asyncio.Server | None:
         """Listen at the job's endpoint; None: another launcher coordinates."""
@@ -372,11 +378,14 @@ class CoordinatorLink:
         for line in coordinator.log:
             self._say(line)
         coordinator.log.clear()
+        lines: dict[int, bytes] = {}  # by identity: many launchers may get one large message
         for node, message in messages:
             if node == self._node:
                 self._handle(message)
             elif (writer := self._connections.get(node)) is not None and not writer.is_closing():
-                writer.write(encode(message))
+                if id(message) not in lines:
+                    lines[id(message)] = encode(message)
+                writer.write(lines[id(message)])
         attempt = coordinator.layout.attempt
         if coordinator.phase is Phase.PREPARING and attempt != self._prepared_attempt:
             self._prepared_attempt = attempt
@@ -574,6 +583,21 @@ class CoordinatorLink:
                 self._up = None
             writer.close()
         return answered
+
+
+def _allow_connections(nodes: int) -> None:
+    """Raise the limit of open files, often 1,024: any launcher may come to coordinate all others.
+
+    Raises:
+        LauncherError: the hard limit is too low.
+    """
+    _, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    if hard < nodes + OWN_FILES:
+        raise LauncherError(
+            f"{nodes} nodes need {nodes + OWN_FILES} open files, and the hard limit is {hard}:"
+            " raise it (`ulimit -Hn`; LimitNOFILE of the scheduler's service)"
+        )
+    resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
 
 
 async def _coordinator_among(launchers: tuple[Address, ...]) -> Address | None:

@@ -30,6 +30,7 @@ class Join(_Message, tag="join", frozen=True, kw_only=True):
         attempt: the attempt whose ranks run here; 0: none.
         site_acts: the node's agent belongs to a site that restarts jobs by itself.
         is_new: this launcher has just started, or the site has just released its node.
+        takes_parts: it knows that a `Start` or a `Layout` may lack the other nodes.
     """
 
     job: str
@@ -42,6 +43,7 @@ class Join(_Message, tag="join", frozen=True, kw_only=True):
     attempt: int = 0
     site_acts: bool = False
     is_new: bool = False
+    takes_parts: bool = False
 
 
 class RankExit(_Message, tag="exit", frozen=True, kw_only=True):
@@ -133,6 +135,8 @@ class Layout(_Message, tag="layout", frozen=True, kw_only=True):
         launch: submission of the job, the same for all attempts.
         discarded_attempt: no rank resumes from copies in memory of this attempt or earlier ones.
         checkpoints: the highest evidence that a launcher has reported.
+        is_part: for a launcher that is not a deputy. `members` are the deputies, and `slots`,
+            `spares` and `without` name no node but the receiver's.
     """
 
     coordinator: str = ""
@@ -149,10 +153,17 @@ class Layout(_Message, tag="layout", frozen=True, kw_only=True):
     running: bool = False
     checkpoints: Checkpoints = Checkpoints()
     discarded_attempt: int = 0
+    is_part: bool = False
 
 
 class Start(_Message, tag="start", frozen=True, kw_only=True):
-    """Start this node's ranks of an attempt. `discarded_attempt`: as in `Layout`."""
+    """Start this node's ranks of an attempt.
+
+    Attributes:
+        slots, ranks, spares, discarded_attempt: as in `Layout`. A launcher that is not a deputy
+            gets its own slot only, and no spares.
+        before, after: how many nodes and ranks there are before and after those in `slots`.
+    """
 
     launch: str
     attempt: int
@@ -164,6 +175,27 @@ class Start(_Message, tag="start", frozen=True, kw_only=True):
     master_address: str
     master_port: int
     discarded_attempt: int = 0
+    before: tuple[int, int] = (0, 0)
+    after: tuple[int, int] = (0, 0)
+
+    @property
+    def node_count(self) -> int:
+        """Number of nodes that train."""
+        return self.before[0] + len(self.slots) + self.after[0]
+
+    @property
+    def world(self) -> int:
+        """Number of all ranks."""
+        return self.before[1] + sum(self.ranks) + self.after[1]
+
+    @property
+    def is_part(self) -> bool:
+        """Whether `slots` lacks nodes of the job."""
+        return len(self.slots) < self.node_count
+
+    def first_rank(self, index: int) -> int:
+        """Return the first rank of the node at `index` in `slots`."""
+        return self.before[1] + sum(self.ranks[:index])
 
 
 class Stop(_Message, tag="stop", frozen=True, kw_only=True):

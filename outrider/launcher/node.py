@@ -195,6 +195,7 @@ class Launcher:
                 attempt=attempt,
                 site_acts=self._agent is not None and self._agent.site_acts,
                 is_new=self._link.is_new,
+                takes_parts=True,
             )
         )
         for local_rank, rank in self._ranks.items():
@@ -259,9 +260,9 @@ class Launcher:
     def _report_spares(self, layout: Layout) -> None:
         """Let the site know of spares that joined or left since the attempt began."""
         start = self._start
-        if start is None or self._agent is None or self._stopping:
+        if start is None or self._agent is None or self._stopping or start.is_part:
             return
-        if start.attempt == layout.attempt and start.spares != layout.spares:
+        if start.attempt == layout.attempt and start.spares != layout.spares and not layout.is_part:
             self._start = replace(start, spares=layout.spares)
             at_once = self._node in start.slots[:REPORTERS]
             self._agent.describe(self._options.plan.job, self._start, at_once=at_once)
@@ -274,12 +275,12 @@ class Launcher:
             self._ending.cancel()
             self._ending = None
         index = start.slots.index(self._node)
-        first = sum(start.ranks[:index])
+        first = start.first_rank(index)
         count = start.ranks[index]
         self._ranks = {}
         if self._agent is not None:
             self._agent.describe(options.plan.job, start)
-        timeouts = self._site_timeouts(start) if index == 0 and not start.restarts else None
+        timeouts = self._site_timeouts(start) if first == 0 and not start.restarts else None
         if timeouts is not None:
             self._spawn(self._check_timeouts(timeouts))
         for local_rank in range(count):
@@ -288,7 +289,7 @@ class Launcher:
                 local_rank,
                 rank.rank,
                 start.attempt,
-                alone=sum(start.ranks) == 1,
+                alone=start.world == 1,
                 prefixed=options.prefix,
             )
             self._ranks[local_rank] = rank
@@ -319,7 +320,7 @@ class Launcher:
         """Return what the job's time-outs are compared with; None: one machine without a site."""
         if self._agent is not None and self._agent.timeouts is not None:
             return self._agent.timeouts
-        return WITHOUT_SITE if len(start.slots) > 1 else None
+        return WITHOUT_SITE if start.node_count > 1 else None
 
     async def _check_timeouts(self, site: timeout_order.SiteTimeouts) -> None:
         """Name time-outs that fire too early or too late. Rank 0 checks its process group's."""
@@ -539,22 +540,22 @@ def rank_environment(
     Source: torchrun's manual, "Environment Variables".
 
     Args:
-        index: of this node among those that train.
+        index: of this node in `start.slots`.
     """
     count = start.ranks[index]
-    rank = sum(start.ranks[:index]) + local_rank
+    rank = start.first_rank(index) + local_rank
     plan = options.plan
     values: dict[str, object] = {
         **{name: os.environ[name] for name in RANK_VARIABLES if name in os.environ},
         "RANK": rank,
         "LOCAL_RANK": local_rank,
-        "GROUP_RANK": index,
+        "GROUP_RANK": start.before[0] + index,
         "ROLE_RANK": rank,
         "ROLE_NAME": "default",
-        "WORLD_SIZE": sum(start.ranks),
+        "WORLD_SIZE": start.world,
         "LOCAL_WORLD_SIZE": count,
-        "GROUP_WORLD_SIZE": len(start.slots),
-        "ROLE_WORLD_SIZE": sum(start.ranks),
+        "GROUP_WORLD_SIZE": start.node_count,
+        "ROLE_WORLD_SIZE": start.world,
         "MASTER_ADDR": start.master_address,
         "MASTER_PORT": start.master_port,
         "TORCHELASTIC_RESTART_COUNT": start.restarts,

@@ -47,7 +47,7 @@ class RankMemory:
                 evidence=os.memfd_create(f"outrider-evidence-{local_rank}"),
             )
         files = self._files[local_rank]
-        slot = (rank, sum(start.ranks))
+        slot = (rank, start.world)
         if files.slot != slot or files.attempt <= start.discarded_attempt:
             os.ftruncate(files.copies, 0)
         files.slot = slot

@@ -241,4 +241,4 @@ def test_a_late_spare_joins_after_the_members_ranks_have_reported_too() -> None:
     again = description("n1", "n1", "n2", "n4", attempt=2)
     site.send("n1", again)
     site.send("n1", membership(0, 1, world=4, attempt=2))
-    assert [one.node for one in site.send("n4", again)] == ["n4"]
+    assert [one.node for one in site.send("n4", again)] == ["n4", "n1"]

@@ -81,8 +81,8 @@ def test_all_nodes_of_a_job_are_ordered_to_publish_a_snapshot() -> None:
     items = webhook_bodies.action_orders(
         an_action("snapshot", job="j1", ranks=[0], attempt=1, step=None), JOBS
     )
-    assert [item.to for item in items] == sorted({node for node, _ in JOBS["j1"].slots})
-    order = items[0].order
+    assert [item.nodes for item in items] == [("n1", "n2")]
+    order = items[0].order.with_listed_ranks()
     assert (order.order, order.ranks, order.fence, order.deadline_s) == ("publish", (0,), 7, 5.0)
 
 
@@ -130,8 +130,9 @@ def test_copies_in_memory_are_dropped_before_a_restart_from_the_last_good_snapsh
     def orders(rule):
         action = an_action("restart", job="j1", attempt=3, resume={"rule": rule})
         return {
-            (one.to, one.order.order, one.order.attempt)
+            (node, one.order.order, one.order.attempt)
             for one in webhook_bodies.action_orders(action, JOBS)
+            for node in one.nodes
         }
 
     assert orders("last_good") == {(node, "drop", 3) for node, _ in JOBS["j1"].slots}

@@ -1,6 +1,5 @@
 """Routes for agents: `POST /v1/signals` and `GET /v1/orders` (docs/reference/contracts.md)."""
 
-import asyncio
 from collections import Counter, OrderedDict
 from collections.abc import Awaitable, Callable
 
@@ -8,18 +7,18 @@ import msgspec
 from aiohttp import web
 
 from detectors.witness.api.server import Pages, Refusal, Role, answer, number
-from detectors.witness.ledger.protocol import Ledger
+from detectors.witness.job_descriptions import BatchDecoder
 from detectors.witness.node_rights import NodeRights
+from detectors.witness.order_board import OrderBoard
 from outrider.clock import Clock
 from outrider.credentials import NAME_MAX
-from outrider.signals import Signal, decode_batch
+from outrider.signals import Signal
 from outrider.wire import (
     BOOT_HEADER,
     NODE_HEADER,
     SENT_HEADER,
     UNREADABLE,
     encode_acknowledgement,
-    encode_orders,
     signal_number,
 )
 
@@ -48,6 +47,7 @@ class SignalIntake:
     def __init__(self, senders_max: int) -> None:
         self._last: OrderedDict[str, int] = OrderedDict()
         self._senders_max = senders_max
+        self._decoder = BatchDecoder()
         self.counts: Counter[str] = Counter()
 
     def decode(
@@ -72,12 +72,7 @@ class SignalIntake:
         """
         fresh = []
         last = None
-        signals = decode_batch(body)
-        try:
-            msgspec.json.encode(signals)  # as journal and ledger will
-        except TypeError as error:
-            raise msgspec.ValidationError(str(error)) from None
-        for signal in signals:
+        for signal in self._decoder.decode(body):
             last = signal.id or last
             if self._is_duplicate(signal.id, credential):
                 self.counts["duplicate"] += 1
@@ -127,36 +122,6 @@ def _on_our_clock(signal: Signal, now: float, sent: float | None, boot: str | No
 def _is_same_boot(name: str | None, boot: str | None) -> bool:
     parts = (name or "").rsplit("/", 3)
     return boot is None or len(parts) != 4 or parts[1] == boot
-
-
-class OrderBoard:
-    """Wakes the long polls of nodes for which there are new orders."""
-
-    def __init__(self, ledger: Ledger) -> None:
-        self._ledger = ledger
-        self._position = 0
-        self._waiting: dict[str, set[asyncio.Event]] = {}
-
-    async def refresh(self) -> None:
-        """Read which nodes have new orders; called when the ledger has changed."""
-        self._position, nodes = await self._ledger.new_orders(self._position)
-        for node in nodes:
-            for event in self._waiting.get(node, ()):
-                event.set()
-
-    async def wait(self, node: str, seconds: float) -> None:
-        """Return when there is a new order for `node`, or after `seconds`."""
-        event = asyncio.Event()
-        self._waiting.setdefault(node, set()).add(event)
-        try:
-            async with asyncio.timeout(seconds):  # wait_for of 3.11 may swallow a cancellation
-                await event.wait()
-        except TimeoutError:
-            return
-        finally:
-            self._waiting[node].discard(event)
-            if not self._waiting[node]:
-                del self._waiting[node]
 
 
 class RateLimit:
@@ -268,12 +233,9 @@ def add_routes(
             raise Refusal(403, "node", "this credential is another node's")
         after = int(number(request, "after", 0, 0, 2**53))
         wait = number(request, "wait", 0.0, 0.0, WAIT_MAX)
-        orders = await pages.ledger.read_orders(node, after)
-        until = clock.monotonic() + wait
-        while not orders and (left := until - clock.monotonic()) > 0:
-            await board.wait(node, left)
-            orders = await pages.ledger.read_orders(node, after)
-        return web.Response(body=encode_orders(orders), content_type="application/json")
+        agent_format = int(number(request, "format", 1, 1, 2**31))
+        body = await board.poll(node, after, wait, agent_format)
+        return web.Response(body=body, content_type="application/json")
 
     async def get_copy_key(request: web.Request) -> web.Response:
         """Answer with the key for copies of a rank that the caller's node has."""

@@ -276,6 +276,9 @@ class EtcdLedger:
     async def new_orders(self, after: int) -> tuple[int, set[str]]:
         return statements.new_orders(self._follower.database(), after)
 
+    async def shared_orders(self, after: int) -> list[OrderTo]:
+        return statements.shared_orders(self._follower.database(), after, time.monotonic())
+
     async def due(self, now: float, limit: int = 100) -> list[OutboxRow]:
         return statements.due_rows(self._follower.database(), now, limit)
 

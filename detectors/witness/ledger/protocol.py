@@ -209,10 +209,14 @@ class Lease:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class OrderTo:
-    """An order for the agent of one node. `keep_seconds` None: until it is cleared."""
+    """An order for the agent of the node `to`, or for those of all `nodes`, stored once.
 
-    to: str
+    `keep_seconds` None: until it is cleared, which only an order for one node can be.
+    """
+
     order: Order
+    to: str = ""
+    nodes: tuple[str, ...] = ()
     keep_seconds: float | None = 60.0
 
 
@@ -416,7 +420,11 @@ class Ledger(Outbox, Protocol):
         ...
 
     async def new_orders(self, after: int) -> tuple[int, set[str]]:
-        """Return the new position, and the nodes with orders written after the position `after`."""
+        """Return the new position, and the nodes with own orders written after position `after`."""
+        ...
+
+    async def shared_orders(self, after: int) -> list[OrderTo]:
+        """Return the valid orders for several nodes above a number, each with its time left."""
         ...
 
     async def results(self) -> list[ActionResult]:

@@ -207,6 +207,11 @@ class SqliteLedger:
     async def new_orders(self, after: int) -> tuple[int, set[str]]:
         return await self._read(lambda database: statements.new_orders(database, after))
 
+    async def shared_orders(self, after: int) -> list[OrderTo]:
+        return await self._read(
+            lambda database: statements.shared_orders(database, after, time.monotonic())
+        )
+
     # Outbox
 
     async def due(self, now: float, limit: int = 100) -> list[OutboxRow]:

@@ -659,6 +659,17 @@ def _row(found: tuple[Any, ...]) -> OutboxRow:
 
 # --- orders ---
 
+#: Node of the row of an order for several nodes. Earlier versions do not read such a row.
+SHARED: Final = ""
+
+
+class _SharedOrder(msgspec.Struct, frozen=True):
+    order: Order
+    nodes: tuple[str, ...]
+
+
+_shared_decoder = msgspec.json.Decoder(_SharedOrder)
+
 
 def put_orders(
     database: sqlite3.Connection,
@@ -677,7 +688,7 @@ def put_orders(
                 item.to,
                 item.order.id,
                 item.order.order,
-                _encode(item.order),
+                _encode(item.order if item.to else _SharedOrder(item.order, item.nodes)),
                 until,
             ),
         )
@@ -692,17 +703,37 @@ def read_orders(
         " AND (until IS NULL OR until > ?) ORDER BY number LIMIT ?",
         (node, after, now, limit),
     ).fetchall()
-    return [
+    orders = [
         msgspec.structs.replace(_order_decoder.decode(body), number=number) for number, body in rows
     ]
+    orders += [one.order for one in shared_orders(database, after, now) if node in one.nodes]
+    return sorted(orders, key=lambda order: order.number)[:limit]
+
+
+def shared_orders(database: sqlite3.Connection, after: int, now: float) -> list[OrderTo]:
+    """Return the valid orders for several nodes with a number above `after`."""
+    rows = database.execute(
+        "SELECT number, body, until FROM orders WHERE node = ? AND number > ? AND until > ?"
+        " ORDER BY number",
+        (SHARED, after, now),
+    )
+    found = []
+    for number, body, until in rows:
+        try:
+            shared = _shared_decoder.decode(body)
+        except UNREADABLE:  # from the replica of an earlier version, which has dropped the nodes
+            continue
+        order = msgspec.structs.replace(shared.order, number=number)
+        found.append(OrderTo(order=order, nodes=shared.nodes, keep_seconds=until - now))
+    return found
 
 
 def new_orders(database: sqlite3.Connection, after: int) -> tuple[int, set[str]]:
-    """Return the new position, and the nodes with orders after the position `after`."""
+    """Return the new position, and the nodes with own orders after the position `after`."""
     rows = database.execute(
         "SELECT number, node FROM orders WHERE number > ? ORDER BY number", (after,)
     ).fetchall()
-    return (rows[-1][0] if rows else after), {node for _, node in rows}
+    return (rows[-1][0] if rows else after), {node for _, node in rows if node != SHARED}
 
 
 # --- operator commands and jobs ---

@@ -1,0 +1,118 @@
+"""Decode batches of signals, and the description of a large job only once.
+
+Several launchers of a job send the same description; those of earlier releases all do. It is
+recognized by its bytes, and all its signals share one `Slots`, which later steps compare by
+identity and need not check again.
+"""
+
+from collections import deque
+from functools import cached_property
+from typing import Annotated, Any, Final, TypeVar
+
+import msgspec
+
+from outrider.signals import Signal, SignalData, decode_batch
+
+#: Ranks of one job; a larger world size is a broken environment.
+WORLD_MAX: Final = 200_000
+#: A batch with fewer bytes is decoded at once: it has a description of some hundred ranks at most.
+LARGE_BYTES: Final = 4096
+#: Descriptions remembered: large jobs that start at the same time.
+REMEMBERED: Final = 8
+#: Ranks on one node.
+MEMBERS_MAX: Final = 1024
+
+_SLOTS: Final = tuple[tuple[str, int], ...]
+_NODES: Final = list[tuple[str, Annotated[int, msgspec.Meta(ge=1, le=MEMBERS_MAX)]]]
+
+
+class Slots(tuple[tuple[str, int], ...]):
+    """Node and GPU of each rank, known to have these types."""
+
+    @cached_property
+    def ranks_of(self) -> dict[str, list[int]]:
+        """Node -> its ranks."""
+        ranks: dict[str, list[int]] = {}
+        for rank, (node, _) in enumerate(self):
+            ranks.setdefault(node, []).append(rank)
+        return ranks
+
+    @cached_property
+    def nodes(self) -> frozenset[str]:
+        """The nodes that have ranks."""
+        return frozenset(self.ranks_of)
+
+
+_Decoded = TypeVar("_Decoded")
+_split = msgspec.msgpack.Decoder(list[dict[str, msgspec.Raw]]).decode
+_JOB: Final = msgspec.Raw(msgspec.msgpack.encode("job"))
+_KIND_JOB: Final = msgspec.msgpack.encode("kind") + bytes(_JOB)
+
+
+class BatchDecoder:
+    """Decodes what agents send."""
+
+    def __init__(self) -> None:
+        self._encoded: deque[tuple[msgspec.Raw, SignalData]] = deque(maxlen=REMEMBERED)
+        self._listed: deque[tuple[Any, Slots]] = deque(maxlen=REMEMBERED)
+
+    def decode(self, body: bytes) -> list[Signal]:
+        """Return the signals of a batch; a job's `nodes` have become its `slots`.
+
+        Raises:
+            msgspec.MsgspecError: the body is not a batch of signals, or has values that JSON lacks.
+        """
+        if len(body) < LARGE_BYTES or _KIND_JOB not in body:
+            return [self._with_slots(one) for one in _checked(decode_batch(body))]
+        fields = _split(body)
+        large = {
+            index: one.pop("data")
+            for index, one in enumerate(fields)
+            if one.get("kind") == _JOB and len(one.get("data", b"")) >= LARGE_BYTES
+        }
+        signals = _checked(decode_batch(msgspec.msgpack.encode(fields)))
+        return [
+            msgspec.structs.replace(signal, data=self._description(large[index]))
+            if index in large
+            else self._with_slots(signal)
+            for index, signal in enumerate(signals)
+        ]
+
+    def _description(self, encoded: msgspec.Raw) -> SignalData:
+        for known, data in self._encoded:
+            if known == encoded:
+                return data
+        data = msgspec.msgpack.decode(encoded, type=SignalData)
+        _checked(data)
+        if "nodes" in data:
+            data = self._from_nodes(data)
+        elif "slots" in data:
+            try:
+                data["slots"] = Slots(msgspec.convert(data["slots"], _SLOTS))
+            except msgspec.ValidationError:
+                return data  # refused and counted as malformed later
+        self._encoded.appendleft((encoded.copy(), data))
+        return data
+
+    def _with_slots(self, signal: Signal) -> Signal:
+        if signal.kind != "job" or "nodes" not in signal.data:
+            return signal
+        return msgspec.structs.replace(signal, data=self._from_nodes(signal.data))
+
+    def _from_nodes(self, data: SignalData) -> SignalData:
+        nodes = msgspec.convert(data["nodes"], _NODES)
+        slots = next((slots for known, slots in self._listed if known == nodes), None)
+        if slots is None:
+            if sum(count for _, count in nodes) > WORLD_MAX:
+                raise msgspec.ValidationError(f"a job has at most {WORLD_MAX} ranks")
+            slots = Slots((node, gpu) for node, count in nodes for gpu in range(count))
+            self._listed.appendleft((nodes, slots))
+        return {key: value for key, value in data.items() if key != "nodes"} | {"slots": slots}
+
+
+def _checked(decoded: _Decoded) -> _Decoded:
+    try:
+        msgspec.json.encode(decoded)  # as journal and ledger will
+    except TypeError as error:
+        raise msgspec.ValidationError(str(error)) from None
+    return decoded

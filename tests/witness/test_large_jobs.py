@@ -1,0 +1,73 @@
+"""What names all nodes of a job is stored, decoded and judged once."""
+
+import asyncio
+
+import msgspec
+import pytest
+from test_node_rights import Site, description, membership
+
+from detectors.witness.job_descriptions import BatchDecoder
+from detectors.witness.job_membership import typed_job
+from detectors.witness.ledger.protocol import OrderTo
+from detectors.witness.order_board import OrderBoard
+from outrider.signals import Signal, encode_batch
+from outrider.wire import FORMAT, Order, decode_orders, rank_ranges
+
+NODES = [f"n{number}" for number in range(200)]
+SLOTS = [(node, gpu) for node in NODES for gpu in range(8)]
+SURVIVORS = tuple(rank for rank in range(len(SLOTS)) if rank not in (8, 9, 77))
+PUBLISH = Order(number=0, id="p", order="publish", job="j", rank_ranges=rank_ranges(SURVIVORS))
+
+
+async def test_an_agent_of_either_format_gets_the_ranks_of_a_shared_order(ledger):
+    board = OrderBoard(ledger)
+    await board.refresh()
+    polls = [asyncio.create_task(board.poll("n5", 0, 60.0, one)) for one in (1, FORMAT)]
+    await ledger.put_orders([OrderTo(nodes=tuple(NODES), order=PUBLISH)])
+    await board.refresh()
+    listed, short = await asyncio.gather(*polls)
+    (old,), (new,) = decode_orders(listed), decode_orders(short)
+    assert old.ranks == SURVIVORS and new.with_listed_ranks() == old and len(short) < 200
+    assert await board.poll("n5", new.number, 0.0) == await board.poll("other", 0, 0.0) == b"[]"
+
+
+async def test_own_and_shared_orders_come_in_their_order_and_end(ledger):
+    board = OrderBoard(ledger)
+    own = [OrderTo(to="n1", order=Order(number=0, id=name, order="probe")) for name in "ac"]
+    over = OrderTo(nodes=("n1", "n2"), order=Order(number=0, id="x", order="copy"), keep_seconds=-1)
+    await ledger.put_orders([own[0], OrderTo(nodes=("n1", "n2"), order=PUBLISH), over, own[1]])
+    for _ in range(2):  # before and after the board has read the ledger
+        assert [one.id for one in decode_orders(await board.poll("n1", 0, 0.0))] == ["a", "p", "c"]
+        assert [one.id for one in decode_orders(await board.poll("n2", 0, 0.0))] == ["p"]
+        await board.refresh()
+
+
+def described(node, **data):
+    job = Signal(t=1.0, kind="job", node=node, job="j", value=1, source="launcher", data=data)
+    return encode_batch([Signal(t=1.0, kind="xid", node=node, value=79), job])
+
+
+@pytest.mark.parametrize("form", [{"slots": SLOTS}, {"nodes": [(node, 8) for node in NODES]}])
+def test_all_launchers_descriptions_share_their_slots(form):
+    decoder = BatchDecoder()
+    (xid, first), (_, second) = (decoder.decode(described(n, fence=3, **form)) for n in NODES[:2])
+    assert (xid.value, first.node, second.node) == (79, "n0", "n1")
+    assert first.data == {"fence": 3, "slots": tuple(SLOTS)}
+    assert typed_job(second).data["slots"] is first.data["slots"]
+
+
+def test_malformed_large_descriptions_are_refused():
+    decoder = BatchDecoder()
+    assert typed_job(decoder.decode(described("n0", slots=[*SLOTS, (1, 2)]))[1]) is None
+    for nodes in ([("n0", 0)], [("n0", 1024)] * 1000, "n0"):
+        with pytest.raises(msgspec.ValidationError):
+            decoder.decode(described("n0", nodes=nodes))
+
+
+def test_a_deputys_description_waits_for_all_nodes_also_behind_its_own_ranks():
+    site = Site()
+    assert site.send("n0", description(*NODES)) == []
+    for rank, node in enumerate(NODES):
+        assert not site.jobs
+        site.send(node, membership(rank, world=len(NODES)))
+    assert len(site.jobs["j"].slots) == len(NODES)
