@@ -1,32 +1,40 @@
 """Flight records: dumps of PyTorch's process groups.
 
-A rank writes its dump to a file when a collective times out. When a job is suspected to hang, the
-collector asks for dumps through each rank's pipe (TORCH_NCCL_DEBUG_INFO_PIPE_FILE), which writes
-the collectives first, without stacks. Faults: `job.hang`, `job.desync`. Cost: one folder listing a
-second. Privileges: to read the files and write to the pipes. Source: PyTorch's flight recorder;
-`outrider/parsers/flight.py` reads the pickles without executing anything.
+A rank writes its dump to a file when a collective times out, and when a byte arrives in its pipe.
+The collector sends that byte when a job stands. It finds pipe and file by the rank's environment,
+else by `flight_pipe` and `flight_dir`. Faults: `job.hang`, `job.desync`. Cost: the status of one
+file for each rank and second. Privileges: to read the files and write to the pipes. Source:
+PyTorch's flight recorder; `outrider/parsers/flight.py` reads the pickles without executing
+anything.
 """
 
+import contextlib
 import os
 import re
+import stat
+import time
+from collections import defaultdict
+from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, ClassVar, NamedTuple
+from typing import Any, ClassVar
 
 import msgspec
 
 from collectors.runtime.files import list_folder
+from collectors.runtime.rank_files import open_own_file, rank_path, rank_variables
 from collectors.runtime.types import (
     CallTracker,
     Collector,
     CollectorContext,
+    LocalRank,
     NotSupported,
     Outcome,
     RankUpdate,
     Readings,
 )
-from outrider.config.collectors import CollectorsSection
 from outrider.errors import InputError
-from outrider.parsers.flight import RankDump, Status, make_dump, read_json, read_pickle
+from outrider.parsers.flight import Call, RankDump, Status, make_dump, read_json, read_pickle
+from outrider.rank_environment import DUMP_FILES, DUMP_PIPE
 from outrider.safe_paths import open_users_file, open_users_pipe
 from outrider.signals import GroupRecord, Signal
 
@@ -37,176 +45,253 @@ DUMP_BYTES_MAX = 32 << 20
 #: written.
 UNCHANGED_SECONDS = 0.5
 #: Shortest time between two requests for a job's dumps.
-REQUEST_SECONDS = 30.0
-FILES_MAX = 256
-_RANK = re.compile(r"(\d+)(?:\.json|\.pickle|\.pkl)?$")
+REQUEST_SECONDS = 3.0
+#: A folder with more names is listed less often: all nodes may share it.
+NAMES_PER_SECOND = 1024
+#: After this time, further dumps wait for the next reading.
+READING_SECONDS = 3.0
+#: Peers that are named for one group of one rank; with more, none is.
+PEERS_MAX = 16
+_RANK = re.compile(r"(\d{1,9})(?:\.json|\.pickle|\.pkl)?$")
 
 
 def summarize(dump: RankDump) -> dict[str, GroupRecord]:
-    """Return how far the rank was in the collectives of each group."""
-    calls = [call for call in dump.calls if not call.p2p]
-    status = dict(dump.status)
-    for call in calls:
-        if call.group not in dump.status:
-            known = status.get(call.group, Status(enqueued=-1, started=-1, completed=-1))
-            has_started = call.state in ("started", "completed")
-            has_completed = call.state == "completed"
-            status[call.group] = Status(
-                enqueued=max(known.enqueued, call.seq),
-                started=max(known.started, call.seq if has_started else -1),
-                completed=max(known.completed, call.seq if has_completed else -1),
-            )
-    newest = {call.group: call for call in calls if call.seq == status[call.group].enqueued}
+    """Return how far the rank was in each group."""
+    calls: dict[str, list[Call]] = defaultdict(list)
+    for call in dump.calls:
+        calls[call.group].append(call)
+    # Unless TORCH_NCCL_ENABLE_TIMING is set, PyTorch does not record what a device has started.
+    is_timed = any(one.started >= 0 for one in dump.status.values()) or any(
+        call.state == "started" for call in dump.calls
+    )
     return {
-        group: GroupRecord(
-            enqueued=one.enqueued,
-            started=one.started,
-            completed=one.completed,
-            op=newest[group].op if group in newest else None,
-            shape=newest[group].shape if group in newest else None,
-            size=len(dump.members.get(group, ())) or None,
-        )
-        for group, one in status.items()
+        group: _summarize_group(dump, group, calls[group], is_timed)
+        for group in dict.fromkeys([*dump.status, *calls])
     }
 
 
-class _PendingDump(NamedTuple):
-    """A dump that is being written.
+def _summarize_group(dump: RankDump, group: str, calls: list[Call], is_timed: bool) -> GroupRecord:
+    collectives = [call for call in calls if not call.p2p]
+    status = dump.status.get(group)
+    if status is None or len(collectives) < len(calls):
+        # The status is that of the newest operation, and sends and receives have their own numbers.
+        status = Status(enqueued=-1, started=-1, completed=-1)
+    enqueued = max([status.enqueued, *(call.seq for call in collectives)])
+    completed = max([status.completed, *(c.seq for c in collectives if c.state == "completed")])
+    started = max(
+        [status.started, completed, *(c.seq for c in collectives if c.state == "started")]
+    )
+    newest = next((call for call in reversed(collectives) if call.seq == enqueued), None)
+    transfers = [call for call in calls if call.p2p and call.state != "completed"]
+    members = dump.members.get(group, ())
+    # Of a group without entries it is not known whether its status counts collectives.
+    is_known = bool(collectives) or (not calls and enqueued > completed)
+    return GroupRecord(
+        enqueued=enqueued if is_known else None,
+        started=(started if is_timed else -1) if is_known else None,
+        completed=completed if is_known else None,
+        op=newest.op if newest else None,
+        shape=newest.shape if newest else None,
+        size=len(members) or None,
+        first=min(members, default=None),
+        on_device=any(call.backend not in ("", "gloo") for call in calls),
+        peers=_peers(transfers, members) if transfers else None,
+        transferring=any(c.state == "started" for c in transfers) if is_timed else None,
+    )
+
+
+def _peers(transfers: list[Call], members: tuple[int, ...]) -> tuple[int, ...]:
+    """Return the other ends of sends and receives, as ranks of the job."""
+    ends = {call.source if "recv" in call.op else call.target for call in transfers}
+    peers = {members[end] if end < len(members) else end for end in ends if end is not None}
+    return tuple(sorted(peers)) if len(peers) <= PEERS_MAX else ()
+
+
+@dataclass(slots=True)
+class _DumpFile:
+    """A place where a dump may appear.
 
     Attributes:
-        version: modification time and size of its file; `unchanged_t`: since when it has them.
-        absent_t: when the folder was last seen without it. It is dated by that, because its file's
-            time is on the file server's clock, and a later date would hide progress since.
+        owner: the rank whose environment names it; None: it is in `flight_dir`.
+        done: modification time and size of the dump that was read last, or was there before.
+        absent_t: when it was last seen without a new dump. A dump is dated by that, because its
+            file's time is on the file server's clock, and a later date would hide progress since.
+        pending: time and size of a dump that is being written; `unchanged_t`: since when.
     """
 
-    version: tuple[int, int]
-    unchanged_t: float
+    rank: int
+    owner: LocalRank | None
+    done: tuple[int, int] | None
     absent_t: float
+    pending: tuple[int, int] | None = None
+    unchanged_t: float = 0.0
 
 
 class Flight(Collector):
     """Collector `flight`."""
 
     name: ClassVar[str] = "flight"
-    group: ClassVar[str] = "files"
+    group: ClassVar[str] = "collectives"
     interval_seconds: ClassVar[float] = LIST_SECONDS
 
     def __init__(self, context: CollectorContext, track_call: CallTracker) -> None:
         super().__init__(context, track_call)
-        self._folder = Path(context.section.flight_dir)
-        #: File name -> (modification time, size) of the dump that was read last.
-        self._read: dict[str, tuple[int, int]] = {}
-        self._pending: dict[str, _PendingDump] = {}
-        #: When the folder was listed last; None: never.
-        self._listed_t: float | None = None
+        self._files: dict[str, _DumpFile] = {}
+        #: The local ranks as of the last reading, with their variables.
+        self._variables: dict[LocalRank, dict[str, str]] = {}
+        #: When the files were checked last; None: never.
+        self._checked_t: float | None = None
+        self._check_at = 0.0
         self._update = RankUpdate()
-        self._suspected_job: str | None = None
+        self._stalled_jobs: set[str] = set()
         self._requested_at: dict[str, float] = {}
         self.requests = 0
 
-    @classmethod
-    def configured(cls, section: CollectorsSection) -> NotSupported | None:
-        return None if section.flight_dir else NotSupported("[collectors] flight_dir is not set")
-
     def supported(self) -> NotSupported | None:
-        if self._folder.is_dir():
-            return None
-        return NotSupported(f"{self._folder} does not exist")
+        folder = self.context.section.flight_dir
+        if folder and not Path(folder).is_dir():
+            return NotSupported(f"{folder} does not exist")
+        return None
 
     def on_update(self, update: RankUpdate) -> None:
         self._update = update
-        if update.suspected_job is not None:
-            self._suspected_job = update.suspected_job
+        if update.suspected_job is not None and update.stalled:
+            self._stalled_jobs.add(update.suspected_job)
 
     def read(self, now: float) -> Outcome:
-        if self._suspected_job is not None:
-            self._request_dumps(self._suspected_job, now)
-            self._suspected_job = None
+        self.track_call("flight record")
+        is_due = now >= self._check_at or self._variables.keys() != set(self._update.ranks)
+        if is_due:
+            self._find_files(now)
+        while self._stalled_jobs:
+            self._request_dumps(self._stalled_jobs.pop(), now)
         signals = []
-        for name in list_folder(self._folder)[:FILES_MAX]:
-            path = self._folder / name
-            if _RANK.search(name) and (made_t := self._new_dump_t(path, now)) is not None:
+        deadline = time.monotonic() + READING_SECONDS
+        for path, file in self._files.items():
+            if time.monotonic() > deadline:
+                break
+            if (is_due or file.pending) and self._is_complete(path, file, now):
                 self.track_call("flight record")
-                signals += self._read_dump(path, made_t, now)
-        self._listed_t = now
+                signals += self._read_dump(path, file, now)
         return Readings(signals=signals)
 
-    def _new_dump_t(self, path: Path, now: float) -> float | None:
-        """Return when a dump was made, once it is complete; else None, also for old ones."""
-        try:
-            status = path.stat()
-        except OSError:
-            return None
-        version = (status.st_mtime_ns, status.st_size)
-        if self._listed_t is None:
-            self._read[path.name] = version
-            return None
-        if not path.is_file() or self._read.get(path.name) == version:
-            return None
-        if not 0 < status.st_size <= DUMP_BYTES_MAX:
-            return None
-        pending = self._pending.get(path.name)
-        if pending is None or pending.version != version:
-            absent_t = self._listed_t if pending is None else pending.absent_t
-            self._pending[path.name] = _PendingDump(version, now, absent_t)
-            return None
-        if now - pending.unchanged_t < UNCHANGED_SECONDS:
-            return None
-        self._read[path.name] = version
-        self._pending.pop(path.name, None)
-        while len(self._read) > 2 * FILES_MAX:
-            del self._read[next(iter(self._read))]
-        return pending.absent_t
+    def _find_files(self, now: float) -> None:
+        """Update the places of dumps. What is there when a rank appears is of an earlier run."""
+        section = self.context.section
+        known = self._variables
+        self._variables = {
+            rank: known[rank]
+            if rank in known
+            else rank_variables(section.proc_root, rank, (DUMP_PIPE, *DUMP_FILES))
+            for rank in self._update.ranks
+        }
+        places: dict[str, tuple[int, LocalRank | None]] = {}
+        for rank, variables in self._variables.items():
+            if prefix := next((variables[name] for name in DUMP_FILES if name in variables), ""):
+                places[rank_path(section.proc_root, rank, f"{prefix}{rank.rank}")] = rank.rank, rank
+        unplaced = {one.rank for one in self._variables} - {rank for rank, _ in places.values()}
+        takes_all = not self._variables and bool(section.train_job)
+        names = (
+            list_folder(section.flight_dir)
+            if section.flight_dir and (unplaced or takes_all)
+            else []
+        )
+        for name in names:
+            if (match := _RANK.search(name)) and (takes_all or int(match[1]) in unplaced):
+                places[f"{section.flight_dir}/{name}"] = int(match[1]), None
+        watched = {one.rank for one in known if one in self._variables}
+        was_taking_all = takes_all and not known and self._checked_t is not None
+        files = {}
+        for path, (number, owner) in places.items():
+            is_new = was_taking_all or number in watched
+            files[path] = self._files.get(path) or _DumpFile(
+                number, owner, None if is_new else _version(path), self._checked_t or 0.0
+            )
+        self._files = files
+        self._checked_t = now
+        self._check_at = now + len(names) // NAMES_PER_SECOND
 
-    def _read_dump(self, path: Path, made_t: float, now: float) -> list[Signal]:
-        match = _RANK.search(path.name)
-        rank = int(match[1]) if match else None
+    @staticmethod
+    def _is_complete(path: str, file: _DumpFile, now: float) -> bool:
+        """Return whether a new dump has been written to its end."""
+        version = _version(path)
+        if version is None or version == file.done:
+            file.absent_t = now
+            file.pending = None
+        elif version != file.pending:
+            file.pending = version
+            file.unchanged_t = now
+        elif now - file.unchanged_t >= UNCHANGED_SECONDS:
+            file.done = version
+            file.pending = None
+            return 0 < version[1] <= DUMP_BYTES_MAX
+        return False
+
+    def _read_dump(self, path: str, file: _DumpFile, now: float) -> list[Signal]:
+        made_t = file.absent_t
+        file.absent_t = now
         try:
-            with open(open_users_file(path), "rb") as file:
-                content = file.read(DUMP_BYTES_MAX)
-            dumps = [make_dump(raw, rank, str(path)) for raw in _parse(content, path)]
+            descriptor = (
+                open_users_file(path)
+                if file.owner is None
+                else open_own_file(path, file.owner.uid, stat.S_ISREG, os.O_RDONLY)
+            )
+            with open(descriptor, "rb") as opened:
+                content = opened.read(DUMP_BYTES_MAX)
+            dumps = [make_dump(raw, file.rank, path) for raw in _parse(content, path)]
         except (OSError, InputError):
             return []  # no dump, or a partial one: the complete one has another time stamp
-        return [self._dump_signal(dump, made_t, now) for dump in dumps]
+        return [self._dump_signal(dump, file.owner, made_t, now) for dump in dumps]
 
-    def _dump_signal(self, dump: RankDump, made_t: float, now: float) -> Signal:
-        local = next((one for one in self._update.ranks if one.rank == dump.rank), None)
+    def _dump_signal(
+        self, dump: RankDump, owner: LocalRank | None, made_t: float, now: float
+    ) -> Signal:
+        local = owner or next((one for one in self._variables if one.rank == dump.rank), None)
         data = msgspec.to_builtins(summarize(dump))
         data["observed_s"] = made_t
         if local is not None:
             data["attempt"] = local.attempt
         job = local.job if local else self.context.section.train_job or None
-        return self.signal(now, "flight_record", job=job, rank=dump.rank, data=data)
+        rank = local.rank if local else dump.rank
+        return self.signal(now, "flight_record", job=job, rank=rank, data=data)
 
     def _request_dumps(self, job: str, now: float) -> None:
-        if now - self._requested_at.get(job, float("-inf")) < REQUEST_SECONDS:
+        recent = {name: t for name, t in self._requested_at.items() if now - t < REQUEST_SECONDS}
+        if job in recent:
             return
-        self._requested_at = {job: now}
-        pipe = self.context.section.flight_pipe
-        for rank in self._update.ranks:
-            if pipe and rank.job == job:
-                self.requests += _request_dump(f"{pipe}{rank.rank}.pipe", rank.uid)
+        self._requested_at = recent | {job: now}
+        for rank, variables in self._variables.items():
+            if rank.job == job:
+                # A rank without NCCL has no pipe open.
+                with contextlib.suppress(OSError):
+                    self._request_dump(rank, variables.get(DUMP_PIPE))
+
+    def _request_dump(self, rank: LocalRank, own_prefix: str | None) -> None:
+        """Write one byte into a rank's pipe. Raises OSError."""
+        section = self.context.section
+        if own_prefix is not None:
+            path = rank_path(section.proc_root, rank, f"{own_prefix}{rank.rank}.pipe")
+            descriptor = open_own_file(path, rank.uid, stat.S_ISFIFO, os.O_WRONLY)
+        elif section.flight_pipe:
+            descriptor = open_users_pipe(f"{section.flight_pipe}{rank.rank}.pipe", rank.uid)
+        else:
+            return
+        try:
+            self.requests += os.write(descriptor, b"1")
+        finally:
+            os.close(descriptor)
 
 
-def _parse(content: bytes, path: Path) -> list[Any]:
+def _version(path: str) -> tuple[int, int] | None:
+    """Return modification time and size of a regular file; None if there is none."""
+    try:
+        status = os.stat(path)
+    except OSError:
+        return None
+    return (status.st_mtime_ns, status.st_size) if stat.S_ISREG(status.st_mode) else None
+
+
+def _parse(content: bytes, path: str) -> list[Any]:
     if content[:1] in b"{[":
         return list(read_json(content.decode("utf-8", "replace")))
-    return [read_pickle(content, str(path))]
-
-
-def _request_dump(path: str, uid: int) -> bool:
-    """Write one byte into a rank's pipe; return whether it was written.
-
-    The pipe must belong to that user, root or this process. A rank that is not reading has no pipe
-    open and is skipped.
-    """
-    try:
-        descriptor = open_users_pipe(path, uid)
-    except OSError:
-        return False
-    try:
-        return os.write(descriptor, b"1") == 1
-    except OSError:
-        return False
-    finally:
-        os.close(descriptor)
+    return [read_pickle(content, path)]

@@ -713,11 +713,15 @@ class ProbeRequest:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class CopyRequest:
-    """Ask the ranks of `job` to copy their last finished state early; this needs no quorum."""
+    """Ask the ranks of `job` to copy their last finished state early; this needs no quorum.
+
+    `stalled`: the job stands, so its ranks have made their copies. Ask where they are instead.
+    """
 
     decision_id: str
     job: str
     reason: str
+    stalled: bool = False
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

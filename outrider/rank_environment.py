@@ -15,6 +15,12 @@ from collections.abc import Mapping
 RUN_DIR = "/run/outrider"
 #: Default folder of copies of ranks' states, and of the socket of an agent without privileges.
 MEMORY_DIR = "/dev/shm/outrider"  # noqa: S108 - every Linux has a memory file system here
+#: Prefix of the pipes that ask PyTorch's flight recorder for a dump.
+DUMP_PIPE = "TORCH_NCCL_DEBUG_INFO_PIPE_FILE"
+#: Prefix of the dumps, by its name and its older name.
+DUMP_FILES = ("TORCH_FR_DUMP_TEMP_FILE", "TORCH_NCCL_DEBUG_INFO_TEMP_FILE")
+#: Where NCCL's RAS listens.
+RAS_ADDRESS = "NCCL_RAS_ADDR"
 #: A larger world size means a broken environment.
 WORLD_MAX = 200_000
 #: torchrun's run id for a job without a name (static rendezvous).

@@ -39,6 +39,8 @@ KINDS: Final[dict[str, Layer]] = {
     "flight_record": "communication",
     "step": "application",
     "phase": "application",
+    "stacks": "application",
+    "rank_gpus": "application",
     "process_exit": "application",
     "snapshot": "application",
     "maintenance": "operator",
@@ -405,7 +407,12 @@ class PciePayload(GpuPayload):
 
 
 class GpuStatePayload(GpuPayload):
-    """Gauges of a GPU; `util` in percent, `recovery_action` as NVML numbers it (0: none)."""
+    """Gauges of a GPU; `util` in percent, `recovery_action` as NVML numbers it (0: none).
+
+    Attributes:
+        fabric: what is wrong with its part in the NVLink fabric; empty: nothing.
+        error: NVML's error, if the GPU answers with that in place of its gauges.
+    """
 
     power_w: Number | None = None
     power_limit_w: Number | None = None
@@ -416,6 +423,8 @@ class GpuStatePayload(GpuPayload):
     temp_c: Number | None = None
     memory_temp_c: Number | None = None
     recovery_action: Number | None = None
+    fabric: tuple[str, ...] | None = None
+    error: str | None = None
 
 
 class GpuCountPayload(GpuPayload):
@@ -521,6 +530,9 @@ class CollectiveTimeoutPayload(Payload):
         seq, op, numel_in, group: number, operation, elements and process group of the collective.
         last_enqueued, last_completed: numbers of the rank's last collectives.
         recovered: whether the operation succeeded after all.
+        by: `ras` if nothing has timed out, and NCCL's RAS reports a process that is behind.
+        peer, peer_gpu, peer_rank: address, GPU index and rank in the job of that process.
+        waits: it is ahead of another process in another communicator.
     """
 
     seq: int | None = None
@@ -531,10 +543,20 @@ class CollectiveTimeoutPayload(Payload):
     last_completed: Number | None = None
     elapsed_s: Number | None = None
     recovered: Flag = None
+    by: str | None = None
+    peer: str | None = None
+    peer_gpu: int | None = None
+    peer_rank: int | None = None
+    waits: Flag = None
 
 
 class CollectiveErrorPayload(Payload):
-    """A transport error of a rank; `peer` and `peer_*` name the other end, `device` the port."""
+    """A transport error of a rank; `peer` and `peer_*` name the other end, `device` the port.
+
+    Attributes:
+        by: `ras` if NCCL's RAS cannot reach the peer.
+        ranks_of: `job` if RAS's `peer_rank` is of the job. Older agents send the communicator's.
+    """
 
     peer: str | int | None = None
     peer_node: str | None = None
@@ -542,6 +564,9 @@ class CollectiveErrorPayload(Payload):
     device: str | None = None
     code: str | int = "error"
     recovered: Flag = None
+    by: str | None = None
+    ranks_of: str | None = None
+    peer_gpu: int | None = None
 
 
 class GroupRecord(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
@@ -553,6 +578,11 @@ class GroupRecord(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True,
         shape: its sizes, as text or as the library gives them.
         seq: number of a collective that timed out.
         size: number of ranks in the group.
+        first: its lowest rank; the groups of one dimension of a mesh may share their name.
+        on_device: whether `completed` is what the rank's device has completed.
+        peers: ranks with which sends or receives are not completed; empty: the record does not
+            name them. The numbers above count no sends and receives.
+        transferring: whether the device has started one of those; None: starts are not recorded.
     """
 
     enqueued: Number | None = None
@@ -562,10 +592,20 @@ class GroupRecord(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True,
     shape: str | int | list[Any] | None = None
     seq: int | None = None
     size: int | None = None
+    first: int | None = None
+    on_device: bool | None = None
+    peers: tuple[int, ...] | None = None
+    transferring: bool | None = None
+
+    @property
+    def is_pending(self) -> bool:
+        """Whether an operation is not completed."""
+        return self.peers is not None or (self.enqueued or 0) > max(self.completed or 0, 0)
 
     def __or__(self, newer: "GroupRecord") -> "GroupRecord":
         """Return what both say; `newer` counts where they differ."""
-        return msgspec.structs.replace(self, **msgspec.to_builtins(newer))
+        said = msgspec.structs.asdict(newer).items()
+        return msgspec.structs.replace(self, **{k: v for k, v in said if v is not None})
 
 
 class FlightRecordPayload(Payload):
@@ -601,6 +641,33 @@ class PhasePayload(Payload):
     progress: Any = None
     situation: str | None = None
     open_step: int | None = None
+
+
+class StackPlace(msgspec.Struct, frozen=True, kw_only=True, gc=False):
+    """Ranks whose training threads stand at the same place.
+
+    Attributes:
+        activity: a `stack_activity.Activity`, `backward`, or `silent` if they gave no stack.
+        frames: the innermost one, and those of the user's own code that led to it.
+    """
+
+    ranks: tuple[int, ...]
+    activity: Annotated[str, msgspec.Meta(max_length=20)]
+    frames: Annotated[
+        tuple[Annotated[str, msgspec.Meta(max_length=200)], ...], msgspec.Meta(max_length=8)
+    ] = ()
+
+
+class StacksPayload(Payload):
+    """Where the ranks of one node stand."""
+
+    places: tuple[StackPlace, ...] = ()
+
+
+class RankGpusPayload(Payload):
+    """`uuids`: ranks of one node, each with the UUID of its GPU."""
+
+    uuids: tuple[tuple[int, Annotated[str, msgspec.Meta(max_length=80)]], ...] = ()
 
 
 class JobPayload(Payload):
@@ -704,6 +771,8 @@ PAYLOADS: Final[dict[str, type[Payload]]] = {
     "flight_record": FlightRecordPayload,
     "step": StepPayload,
     "phase": PhasePayload,
+    "stacks": StacksPayload,
+    "rank_gpus": RankGpusPayload,
     "process_exit": ProcessExitPayload,
     "snapshot": SnapshotPayload,
     "maintenance": Payload,

@@ -98,6 +98,7 @@ class Order(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
             the highest that it has seen for that job.
         without: nodes that must not take part in the job's next attempt (`restart`).
         resume: the rule of the snapshot that the next attempt resumes from (`restart`).
+        stalled: take the ranks' stacks and flight records in place of a copy (`copy`).
     """
 
     number: int
@@ -117,6 +118,7 @@ class Order(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     reason: str | None = None
     without: tuple[str, ...] = ()
     resume: str | None = None
+    stalled: bool = False
     rank_ranges: tuple[tuple[_Rank, _Rank], ...] = ()
 
     def with_listed_ranks(self) -> "Order":

@@ -41,6 +41,9 @@ JOB_NAME_SECONDS = 600.0
 #: What is read of a process's table of mounts, and how many folders of it are kept.
 MOUNTS_BYTES_MAX = 1 << 19
 SHARED_FOLDERS_MAX = 128
+#: What is kept of one stack.
+STACK_LINES_MAX = 110
+STACK_LINE_BYTES_MAX = 700
 
 #: Kinds that a rank may send: those about its job. No user can fake a GPU fault through the socket.
 RANK_KINDS = frozenset(
@@ -60,7 +63,7 @@ _Launch = Annotated[str, msgspec.Meta(max_length=64)]
 
 
 class Hello(msgspec.Struct, kw_only=True):
-    """First line of a connection. `hello`: `rank` or `launcher`."""
+    """First line of a connection. `hello`: `rank`, `launcher`, or `stack` for a rank's stacks."""
 
     hello: str
     job: str = ""
@@ -73,6 +76,7 @@ class Hello(msgspec.Struct, kw_only=True):
     saves: bool = False
     fence: _Bytes = 0
     gpu: _Count | None = None
+    gpu_uuid: Annotated[str, msgspec.Meta(max_length=80)] = ""
     launch: _Launch = ""
     base: _Count | None = None
     snapshots: str = ""
@@ -263,6 +267,8 @@ class Connection:
         self.rank: RankIdentity | None = None
         self.role = ""
         self.job = ""  # of a launcher
+        #: What a connection for stacks has sent since the last request.
+        self.stack_lines: list[str] = []
         self._buffer = bytearray()
         self._rate = _LineRate()
         self._limits = server.users[self.uid]
@@ -321,6 +327,10 @@ class Connection:
     def _handle(self, line: bytes) -> None:
         if not line.strip():
             return
+        if self.role == "stack":
+            if len(self.stack_lines) < STACK_LINES_MAX:
+                self.stack_lines.append(line[:STACK_LINE_BYTES_MAX].decode(errors="replace"))
+            return
         try:
             message = decode_line(line)
             if message.hello is not None:
@@ -363,6 +373,7 @@ class Connection:
                 saves=hello.saves,
                 fence=hello.fence,
                 gpu=hello.gpu,
+                gpu_uuid=hello.gpu_uuid,
                 launch=hello.launch,
                 base=hello.base,
                 snapshots=hello.snapshots,
@@ -374,8 +385,10 @@ class Connection:
                 gid=self.gid,
             )
             self._server.handler.on_rank_hello(self.rank, self)
+        elif hello.hello == "stack":
+            self.role = "stack"
         else:
-            raise ValueError("hello is `rank` or `launcher`")
+            raise ValueError("hello is `rank`, `launcher` or `stack`")
 
     def _dispatch(self, message: _Line) -> bool:
         """Handle a line after the `hello`; return False if this client may not send it."""
@@ -469,6 +482,10 @@ class LocalSocketServer:
     def connected(self, role: str) -> int:
         """Return how many clients with that role are connected."""
         return sum(one.role == role for one in self._connections)
+
+    def stack_connections(self) -> list[Connection]:
+        """Return the connections on which ranks give their stacks."""
+        return [one for one in self._connections if one.role == "stack"]
 
     def order_restart(self, order: Order) -> int:
         """Pass a restart order to the launchers of its job on this node; return their number."""

@@ -205,7 +205,8 @@ class MembershipReporter:
         for index, number in enumerate(sorted(ranks)):
             gpu = ranks[number].gpu
             members.append((number, index if gpu is None else gpu))
-        value = (attempt, base, world, members)
+        uuids = [(number, one.gpu_uuid) for number, one in sorted(ranks.items()) if one.gpu_uuid]
+        value = (attempt, base, world, members, uuids)
         if world < 1 or not self._changes.is_due((job, launch), value, now):
             return
         data: SignalData = {
@@ -231,6 +232,11 @@ class MembershipReporter:
                 data=data,
             )
         )
+        if uuids:
+            gpus: SignalData = {"uuids": uuids}
+            self._emit(
+                Signal(t=now, kind="rank_gpus", node=self._node, job=job, source="agent", data=gpus)
+            )
 
 
 class RankManager:
@@ -300,6 +306,8 @@ class RankManager:
                 attempt=rank.attempt,
                 pid=rank.pid,
                 uid=rank.uid,
+                world=rank.world,
+                gpu_uuid=rank.gpu_uuid,
             )
             for rank in (slot.rank for slot in self.table if not slot.ended)
         ]
@@ -435,6 +443,7 @@ class RankManager:
             "previous": str(slot.previous) if slot.previous_bytes else "",
             "rack": self._partner.rack,
             "copies_at": self._partner.place,
+            "stacks": True,
         }
         with slot.descriptors() as descriptors:
             connection.reply(answer, descriptors)

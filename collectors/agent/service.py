@@ -29,6 +29,7 @@ from collectors.agent.metrics import (
     metric_family,
 )
 from collectors.agent.partner import PartnerCopies, PartnerSettings
+from collectors.agent.rank_stacks import StackSampler
 from collectors.agent.ranks import RankManager
 from collectors.agent.slots import SlotTable
 from collectors.agent.spool import CHECK_SECONDS, Spool
@@ -270,6 +271,7 @@ class Agent:
             acts=config.get(SiteSection).mode == "act",
             timeouts=lambda job: site_timeouts(config, job),
         )
+        self.stacks = StackSampler(self.loop, self.node, self._on_rank_signal)
         self.page.sources += [self._families, self.jobs.families]
 
     def run(self) -> None:
@@ -351,10 +353,16 @@ class Agent:
         elif order.order == "release":
             self.ranks.forget_quarantine()
             count = self.server.notify_released()
+        elif order.order == "copy" and order.stalled:
+            slots = self.ranks.table.matching(order.job, (), None, 0)
+            self.stacks.sample((slot.rank for slot in slots), self.server.stack_connections())
+            count = len(slots)
         else:
             count = self.ranks.execute(order)
         if order.order == "copy":
-            self.supervisor.notify(RankUpdate(ranks=self.ranks.local(), suspected_job=order.job))
+            self.supervisor.notify(
+                RankUpdate(ranks=self.ranks.local(), suspected_job=order.job, stalled=order.stalled)
+            )
         self.log.info(
             "order",
             witness=witness,

@@ -152,6 +152,7 @@ class RankIdentity(msgspec.Struct, frozen=True, kw_only=True):
 
     saves: it writes snapshots, even if the agent keeps no copies for it.
     gpu: its index on the node, if known.
+    gpu_uuid: of the GPU that it trains on; empty: unknown.
     launch: which submission of the job it belongs to; empty: unknown.
     start_ticks: when the process started, in clock ticks since boot.
     base: the job's attempt, where torchrun's agents count restarts for each node and `attempt`
@@ -172,6 +173,7 @@ class RankIdentity(msgspec.Struct, frozen=True, kw_only=True):
     saves: bool = False
     fence: int = 0
     gpu: int | None = None
+    gpu_uuid: str = ""
     launch: str = ""
     base: int | None = None
     snapshots: str = ""

@@ -63,7 +63,8 @@ Outcome = Readings | NoData | NotSupported
 class LocalRank(msgspec.Struct, frozen=True, kw_only=True):
     """A rank on this node that is connected to the agent.
 
-    `uid` is its user as reported by the kernel; -1: not known.
+    `uid` is its user as reported by the kernel; -1: not known. `world`: ranks of its job; 0: not
+    known. `gpu_uuid`: empty if the rank does not say.
     """
 
     job: str
@@ -72,13 +73,19 @@ class LocalRank(msgspec.Struct, frozen=True, kw_only=True):
     attempt: int
     pid: int
     uid: int = -1
+    world: int = 0
+    gpu_uuid: str = ""
 
 
 class RankUpdate(msgspec.Struct, frozen=True, kw_only=True):
-    """Sent to every collector: the current local ranks, and a job that is suspected to hang."""
+    """Sent to every collector: the current local ranks, and a job that is suspected to hang.
+
+    `stalled`: False if the job may well be running, and only one of its nodes is late.
+    """
 
     ranks: list[LocalRank] = []
     suspected_job: str | None = None
+    stalled: bool = True
 
 
 class CollectorContext(msgspec.Struct, frozen=True, kw_only=True):

@@ -16,6 +16,8 @@ from typing import Literal, NamedTuple
 
 from outrider.signals import CollectiveTimeoutPayload, GroupRecord
 
+#: `Wait.op` of sends and receives, whose numbers each rank counts for itself.
+TRANSFER = "send or receive"
 #: Collectives in which every rank must bring the same sizes.
 EQUAL_SIZES = frozenset(
     {
@@ -44,6 +46,7 @@ class Progress(NamedTuple):
     The host enqueues work far ahead of the device, which starts and completes it. `call` is the
     newest one enqueued; `calls` are all that are known, by number. `final`: the record shows where
     a device stopped, not where it was for a moment. `size`: ranks in the group, if known.
+    `peers` and `transferring` are of sends and receives, as in `GroupRecord`.
     """
 
     enqueued: int
@@ -53,6 +56,8 @@ class Progress(NamedTuple):
     calls: Mapping[int, Call] = {}
     final: bool = False
     size: int | None = None
+    peers: tuple[int, ...] | None = None
+    transferring: bool | None = None
 
     def call_at(self, number: int) -> Call | None:
         """Return the call of that number, if it is known."""
@@ -118,9 +123,18 @@ def head_of_chain(records: Records, groups: Groups, size: int) -> Head | None:
 
 
 def read_records(records: Records) -> dict[int, dict[str, Progress]]:
-    """Return records in typed form."""
+    """Return records in typed form. Groups that only share a name get names of their own."""
+    firsts: dict[str, set[int]] = defaultdict(set)
+    for mine in records.values():
+        for name, record in mine.items():
+            if record.first is not None:
+                firsts[name].add(record.first)
+    shared = {name for name, ranks in firsts.items() if len(ranks) > 1}
     return {
-        rank: {name: _progress(record) for name, record in mine.items()}
+        rank: {
+            f"{name}#{record.first}" if name in shared else name: _progress(record)
+            for name, record in mine.items()
+        }
         for rank, mine in records.items()
     }
 
@@ -128,7 +142,7 @@ def read_records(records: Records) -> dict[int, dict[str, Progress]]:
 def find_waits(
     progress: Mapping[int, Mapping[str, Progress]], groups: Groups, size: int
 ) -> list[Wait]:
-    """Return the collectives that do not end, one for each group at most.
+    """Return the operations that do not end: one collective for each group, and transfers.
 
     Arguments: see `head_of_chain`.
     """
@@ -138,6 +152,35 @@ def find_waits(
         here = {rank: progress[rank][name] for rank in members if name in progress.get(rank, {})}
         if here and (wait := _wait(name, members, here, used[_family(name, groups)])) is not None:
             found.append(wait)
+        found += _transfers(name, members, here)
+    return found
+
+
+def _transfers(name: str, members: Sequence[int], here: Mapping[int, Progress]) -> list[Wait]:
+    """Return who waits for whom in the sends and receives of one group."""
+    waiting_for: dict[int | None, list[int]] = defaultdict(list)
+    for rank, one in here.items():
+        if one.peers is not None:
+            for peer in one.peers or (None,):
+                waiting_for[peer].append(rank)
+    found = []
+    for peer, ranks in waiting_for.items():
+        # Where the peers are not named, any member may be one.
+        peers = members if peer is None else (peer,)
+        absent = tuple(one for one in peers if one in here)
+        is_queued = peer in here and here[absent[0]].peers is not None
+        found.append(
+            Wait(
+                group=name,
+                number=-1,
+                op=TRANSFER,
+                waiting=tuple(ranks),
+                absent=absent,
+                unknown=tuple(one for one in peers if one not in here),
+                running=tuple(rank for rank in ranks if here[rank].transferring is not False),
+                stuck=is_queued and here[absent[0]].transferring is False,
+            )
+        )
     return found
 
 
@@ -164,27 +207,33 @@ def head_of(waits: Iterable[Wait]) -> Head | None:
         # A host that waits for its stuck device is late in its other groups.
         stuck = set(heads) <= {rank for one in waits if one.stuck for rank in one.absent}
         first = next(one for one in waits if heads[0] in one.absent and (one.stuck or not stuck))
-        what = "has queued collective" if stuck else "has not joined collective"
+        what = "has queued" if stuck else "has not joined"
         end = ", and its device does not start it" if stuck else ""
-        text = f"rank {heads[0]} {what} {first.number} of {first.group}{end}"
+        text = f"rank {heads[0]} {what} {_name(first)} of {first.group}{end}"
         return Head(tuple(heads), False, False, blocked, text, stuck)
     # Every late rank waits itself, or none is late: the chain ends at a rank that reported
     # nothing.
     silent = sorted({rank for one in waits if not one.absent for rank in one.unknown} - waiting)
     if silent:
         first = next(one for one in waits if silent[0] in one.unknown and not one.absent)
-        text = (
-            f"rank {silent[0]} reports nothing while {first.group} waits in collective "
-            f"{first.number}"
-        )
+        text = f"rank {silent[0]} reports nothing while {first.group} waits in {_name(first)}"
         return Head(tuple(silent), True, False, blocked, text)
     return None
+
+
+def _name(wait: Wait) -> str:
+    return f"a {TRANSFER}" if wait.op == TRANSFER else f"collective {wait.number}"
 
 
 def _wait(
     name: str, members: Sequence[int], here: Mapping[int, Progress], used: Counter[str]
 ) -> Wait | None:
     """Return what the members of one group wait for; None: nothing is under way."""
+    if any(one.size for one in here.values()):
+        # A rank's collectives may have left its recorder's buffer, behind sends and receives.
+        here = {rank: one for rank, one in here.items() if one.enqueued >= 0 or one.peers is None}
+        if not here:
+            return None
     # What one member completed all have entered, unless one never came to it: records of the others
     # may only be late.
     least = min(one.enqueued for one in here.values())
@@ -301,7 +350,16 @@ def _progress(record: GroupRecord) -> Progress:
     enqueued = _number(record.enqueued)
     completed = _number(record.completed)
     if seq is None or record.started is not None:
-        return Progress(enqueued, _number(record.started), completed, call, size=record.size)
+        return Progress(
+            enqueued,
+            _number(record.started),
+            completed,
+            call,
+            final=bool(record.on_device),
+            size=record.size,
+            peers=record.peers,
+            transferring=record.transferring,
+        )
     # It timed out in this collective: it had joined it, and finished the one before.
     calls = {seq: call} if call is not None else {}
     return Progress(max(enqueued, seq), -1, max(completed, seq - 1), call, calls)

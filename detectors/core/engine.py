@@ -27,7 +27,7 @@ from outrider.signals import KINDS, Signal, validate
 #: asked for its own.
 HOT = frozenset({"heartbeat", "step"})
 #: Kinds that no rule gets if they are of an unknown job, or of an earlier attempt.
-OF_AN_ATTEMPT = frozenset({"collective_timeout", "collective_error", "flight_record"})
+OF_AN_ATTEMPT = frozenset({"collective_timeout", "collective_error", "flight_record", "stacks"})
 
 
 class Engine:

@@ -25,7 +25,6 @@ from detectors.core.rules.silent_nodes import SilenceRule
 from detectors.core.rules.steps import StepRules
 from detectors.core.rules.storage import StorageRule
 from detectors.core.rules.unstable_nodes import UnstableNodeRule
-from detectors.core.state import GpuIndex
 from detectors.core.topology import topology_of
 from detectors.core.window import Arrivals
 from detectors.core.witness_views import WitnessViews
@@ -47,7 +46,7 @@ def add_rules(
     """
     cluster, policy = context.cluster, context.policy
     topology = topology_of(cluster.fleet)
-    gpus = GpuIndex(cluster.fleet)
+    gpus = cluster.gpus
     arrivals = Arrivals(len(cluster.nodes), policy.heartbeat_timeout, policy.heartbeat_timeout_max)
 
     def locate(failing: set[tuple[str, ...]], working: set[tuple[str, ...]]) -> list[Cause]:
@@ -62,7 +61,7 @@ def add_rules(
     heartbeats = HeartbeatRule(context, arrivals)
     silence = SilenceRule(context, arrivals, request)
     exits = ExitRule(context, silence)
-    hangs = HangRule(context, silence.age, health.odd_of)
+    hangs = HangRule(context, silence.age, health.odd_of, request)
     domains = DomainRule(context, arrivals, silence, locate, topology.above, hangs.is_hung)
     unstable = UnstableNodeRule(context, silence.age, domains.is_unexplained)
     views = WitnessViews(context, arrivals, silence, exits, hangs)

@@ -9,8 +9,9 @@ time. A lost GPU keeps the names it had.
 """
 
 import re
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
+from functools import cached_property
 from typing import Any, Final
 
 from detectors.core.engine_memory import KnownJob
@@ -46,6 +47,8 @@ STARTING_OVER_SECONDS = 60.0
 #: Jobs kept at once; ended ones are dropped first.
 JOBS_MAX = 1024
 
+#: Jobs of one node whose ranks' GPUs are kept.
+NODE_JOBS_MAX = 64
 #: GPUs kept of one node, half-known ones included; no machine has so many, a flood of invented
 #: addresses may.
 GPUS_MAX: Final = 128
@@ -154,9 +157,14 @@ class GpuIndex:
         """Return the PCI addresses of a node's GPUs that are known."""
         return [gpu.pci for gpu in self._by_node.get(node, ()) if gpu.pci and gpu.merged is None]
 
-    def at(self, node: str, index: int) -> Gpu | None:
+    def at(self, node: str, index: int | None) -> Gpu | None:
         """Return the GPU of a slot."""
-        return self._by_index.get((node, index))
+        return None if index is None else self._by_index.get((node, index))
+
+    def index_of(self, node: str, uuid: str) -> int | None:
+        """Return the index of a node's GPU; None if no signal has had both names."""
+        gpu = self._by_uuid.get(uuid)
+        return gpu.index if gpu is not None and gpu.node == node else None
 
     def unnamed(self, node: str) -> Gpu:
         """Return the GPU of a node that is reported without any name."""
@@ -408,6 +416,13 @@ class ClusterState:
         #: Reason -> number of signals that could not be used; exported as a metric.
         self.counted: dict[str, int] = {}
         self._attempt_began: Callable[[str, bool], None] = lambda job, is_new_launch: None
+        #: Node -> job -> rank -> UUID of its GPU. It may arrive before the job's members do.
+        self._rank_uuids: dict[str, dict[str, dict[int, str]]] = {}
+
+    @cached_property
+    def gpus(self) -> GpuIndex:
+        """All GPUs that are known."""
+        return GpuIndex(self.fleet)
 
     def watch_attempts(self, began: Callable[[str, bool], None]) -> None:
         """Have `began` called with each job that begins an attempt, and whether a new launch."""
@@ -431,17 +446,64 @@ class ClusterState:
             state for name in self.node_jobs.get(node, ()) if not (state := self.jobs[name]).ended
         ]
 
-    def rank_on(self, node: str, index: int | None) -> Subject:
-        """Return the job and rank that run on a GPU, if there are any."""
-        for state in self.jobs_on(node) if index is not None else ():
+    def set_rank_gpus(self, node: str, job: str, uuids: Iterable[tuple[int, str]]) -> None:
+        """Note on which GPUs a job's ranks on a node train."""
+        if node in self.row:
+            jobs = self._rank_uuids.setdefault(node, {})
+            jobs.pop(job, None)
+            jobs[job] = dict(list(uuids)[:GPUS_MAX])
+            if len(jobs) > NODE_JOBS_MAX:
+                del jobs[next(iter(jobs))]
+
+    def _uuid_of(self, state: JobState, rank: int) -> str | None:
+        return self._rank_uuids.get(state.slots[rank][0], {}).get(state.name, {}).get(rank)
+
+    def slot_of(self, state: JobState, rank: int) -> tuple[str, int | None]:
+        """Return a rank's node and its GPU's index: by the UUID, else as the job's slots say."""
+        node, index = state.slots[rank]
+        uuid = self._uuid_of(state, rank)
+        return node, index if uuid is None else self.gpus.index_of(node, uuid)
+
+    def rank_subject(self, state: JobState, rank: int) -> Subject:
+        """Return a rank with its node, and with its GPU unless that is a guess."""
+        node, index = self.slot_of(state, rank)
+        uuid = self._uuid_of(state, rank)
+        gpu = None if uuid is None and self._is_guess(state, node) else index
+        return Subject(job=state.name, node=node, gpu=gpu, uuid=uuid, rank=rank)
+
+    def _is_guess(self, state: JobState, node: str) -> bool:
+        """Return whether a job's slots on a node may be local ranks, and not indices of GPUs.
+
+        They are the same where the job has all GPUs, or all that other jobs do not name.
+        """
+        mine = {state.slots[rank][1] for rank in state.node_ranks[node]}
+        if mine != set(range(len(mine))):
+            return False
+        taken = {
+            self.slot_of(other, rank)[1]
+            for other in self.jobs_on(node)
+            if other is not state
+            for rank in other.node_ranks[node]
+        }
+        count = self.node[node].gpus if node in self.node else 0
+        return len(mine) < count and not mine | taken >= set(range(count))
+
+    def rank_on(self, node: str, index: int | None, uuid: str | None = None) -> Subject:
+        """Return the job and rank that run on a GPU, if they are known."""
+        for state in self.jobs_on(node):
             for rank in state.node_ranks.get(node, ()):
-                if state.slots[rank][1] == index:
+                own = self._uuid_of(state, rank)
+                if own is not None and uuid is not None:
+                    is_its = own == uuid
+                else:
+                    is_its = index is not None and self.slot_of(state, rank)[1] == index
+                if is_its and (own is not None or not self._is_guess(state, node)):
                     return Subject(job=state.name, rank=rank)
         return Subject()
 
     def gpu_subject(self, gpu: Gpu) -> Subject:
         """Return a GPU's names with the rank that runs on it."""
-        return gpu.subject() | self.rank_on(gpu.node, gpu.index)
+        return gpu.subject() | self.rank_on(gpu.node, gpu.index, gpu.uuid)
 
     def update_job(self, signal: Signal, payload: JobPayload, now: float) -> JobState | None:
         """Apply a `job` signal: the members of an attempt (`value`), or the end of the job.
@@ -677,6 +739,8 @@ class ClusterState:
             if not isinstance(peer, int) and (found := self.names.node_at(peer)) is not None:
                 return found
         state = self.jobs.get(signal.job or "")
+        if payload.by == "ras" and payload.ranks_of != "job":
+            return None
         for rank in (payload.peer_rank, payload.peer):
             if isinstance(rank, int) and state is not None and 0 <= rank < state.size:
                 return str(state.slots[rank][0])

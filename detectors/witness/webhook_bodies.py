@@ -286,7 +286,12 @@ def probe_orders(request: ProbeRequest, fleet: Fleet, ports: tuple[int, int]) ->
 def copy_orders(request: CopyRequest, job: Job | None) -> list[OrderTo]:
     """Return the order for the nodes of the job."""
     order = Order(
-        number=0, id=request.decision_id, order="copy", job=request.job, reason=request.reason
+        number=0,
+        id=request.decision_id,
+        order="copy",
+        job=request.job,
+        reason=request.reason,
+        stalled=request.stalled,
     )
     return _to_nodes_of(job, order, COPY_SECONDS)
 

@@ -512,7 +512,7 @@ class Episode:
                     self.at(arrival, self._observe_in_council, decision)
                 case ProbeRequest():
                     self._order_probes(decision)
-                case CopyRequest():
+                case CopyRequest(stalled=False):
                     self.record.copies.append((self.now, decision))
                 case IncidentChange():
                     self.record.changes.append(decision)

@@ -65,12 +65,14 @@ class CollectorsSection(Struct, frozen=True, kw_only=True, forbid_unknown_fields
     nvml_library: SiteProgram = ""
     #: Files to which ranks write their output.
     rank_logs: tuple[LogEntry, ...] = ()
-    #: Folder of PyTorch's flight recorder dumps, as in `TORCH_NCCL_DEBUG_INFO_TEMP_FILE`.
+    #: Folder of PyTorch's flight recorder dumps, for ranks that were started without
+    #: `TORCH_FR_DUMP_TEMP_FILE`.
     flight_dir: SitePath = ""
-    #: Prefix of the pipes that request a dump, as in `TORCH_NCCL_DEBUG_INFO_PIPE_FILE`. Empty: no
-    #: dumps are requested.
+    #: Prefix of the pipes that request a dump, for ranks that were started without
+    #: `TORCH_NCCL_DEBUG_INFO_PIPE_FILE`. Empty: no dumps are requested of them.
     flight_pipe: SitePath = ""
-    #: Address of NCCL RAS as `host:port`; NCCL's default is `localhost:28028`. Empty: none.
+    #: Address of NCCL RAS as `host:port`, for ranks that were started without `NCCL_RAS_ADDR`;
+    #: NCCL's default is `localhost:28028`. Empty: none.
     ras_address: str = ""
     #: Logs of training programs that do not use the SDK, as text or JSON lines.
     train_logs: tuple[LogEntry, ...] = ()

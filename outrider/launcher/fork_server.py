@@ -49,8 +49,9 @@ IGNORED_SIGNALS: Final = (
     signal.SIGUSR1,
     signal.SIGUSR2,
 )
-#: Asks a rank for its stack. A process without a handler ignores it.
-STACK_SIGNAL: Final = signal.SIGURG
+#: Asks a rank for its stack. A process without a handler ignores it, and no terminal sends it
+#: to a rank, which is in a session of its own. The agent's signal is another one.
+STACK_SIGNAL: Final = signal.SIGWINCH
 #: How often the children of a command that was asked to end are checked, seconds.
 CHILDREN_SECONDS: Final = 0.05
 #: Longest accepted line; an environment may have hundreds of kilobytes.

@@ -33,6 +33,7 @@ from outrider.launcher.coordinator_link import (
     LauncherError,
 )
 from outrider.launcher.fork_server import PROGRAM, STACK_SIGNAL
+from outrider.launcher.hang_sources import HangSources
 from outrider.launcher.hung_ranks import describe_hang
 from outrider.launcher.launch_plan import LaunchOptions
 from outrider.launcher.messages import (
@@ -116,6 +117,12 @@ class Launcher:
             if options.agent
             else None
         )
+        # Another program may start its ranks where this launcher's folders do not exist.
+        self._hang_sources = (
+            HangSources(self._output.folder, {**os.environ, **options.environment})
+            if options.agent and options.kind != "command"
+            else None
+        )
 
     async def run(self) -> int:
         """Run until the job is over; return the exit status."""
@@ -177,6 +184,8 @@ class Launcher:
                 self._warm_process.kill()  # it still loads, or unloads, its modules
                 await asyncio.wait_for(self._warm_process.wait(), LAST_SECONDS)
         self._memory.close()
+        if self._hang_sources is not None:
+            self._hang_sources.close()
         await asyncio.to_thread(self._output.close, lambda: bool(self._leaving))
 
     def _introduce(self) -> None:
@@ -298,6 +307,8 @@ class Launcher:
             environment["TORCHELASTIC_ERROR_FILE"] = str(rank.files[1].with_suffix(".json"))
             if self._agent is not None:
                 environment["OUTRIDER_AGENT"] = options.agent
+            if self._hang_sources is not None:
+                environment |= self._hang_sources.prepare_start()
             self._ask_warm_process(
                 start={
                     "local_rank": local_rank,
@@ -417,6 +428,7 @@ class Launcher:
         here, there = socket.socketpair()
         options = self._options
         script = os.path.realpath(options.arguments[0])
+        for_hangs = self._hang_sources.variables if self._hang_sources is not None else {}
         self._warm_process = await asyncio.create_subprocess_exec(
             *PROGRAM,
             str(there.fileno()),
@@ -424,7 +436,7 @@ class Launcher:
             "",  # modules that are left out
             os.path.dirname(script) if options.kind == "script" else os.getcwd(),
             " " * 200,  # room for the ranks' own command line
-            env=_without_rank({**os.environ, **options.environment}),
+            env=_without_rank({**os.environ, **options.environment, **for_hangs}),
             pass_fds=[there.fileno()],
             start_new_session=True,
         )

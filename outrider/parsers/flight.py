@@ -196,7 +196,7 @@ def make_dump(raw: Any, rank: int | None = None, file: str | None = None) -> Ran
         raise InputError("is not a flight record: it has neither entries nor pg_status", file=file)
     members, names = _groups(_table(raw, "pg_config"))
     entries = [one for one in _list(raw.get("entries"))[-ENTRIES_MAX:] if isinstance(one, dict)]
-    calls = tuple(call for entry in entries if (call := _call(entry)) is not None)
+    calls = _with_state_of_batch([call for one in entries if (call := _call(one)) is not None])
     status = {
         _key(key): progress
         for key, value in _table(raw, "pg_status").items()
@@ -209,6 +209,19 @@ def make_dump(raw: Any, rank: int | None = None, file: str | None = None) -> Ran
         names=names,
         status=_by_name(status, entries, list(members)),
         calls=calls,
+    )
+
+
+def _with_state_of_batch(calls: list[Call]) -> tuple[Call, ...]:
+    """Give the sends and receives of a batch its state: their own entries are never updated."""
+    batches = {
+        (one.group, one.seq): one.state for one in calls if one.p2p and one.op == "coalesced"
+    }
+    return tuple(
+        msgspec.structs.replace(one, state=batches[one.group, one.seq])
+        if one.p2p and one.state == "scheduled" and (one.group, one.seq) in batches
+        else one
+        for one in calls
     )
 
 

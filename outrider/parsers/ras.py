@@ -15,12 +15,16 @@ from outrider.wire import JsonObject
 RANKS_MAX: Final = 200_000
 LINE_CHARS_MAX: Final = 1000
 
+#: Address of the host, and pid.
+Process = tuple[str | None, int | None]
+
 
 @dataclass(slots=True)
 class RasRank:
     """A rank or process that RAS names.
 
     `count` is the number of operations that it launched, None if the line does not say.
+    `rank` is within a communicator of `size` ranks. `gpu` is CUDA's index, `nvml_gpu` the node's.
     """
 
     line: int
@@ -30,6 +34,13 @@ class RasRank:
     pid: int | None = None
     gpu: int | None = None
     count: int | None = None
+    size: int | None = None
+    nvml_gpu: int | None = None
+
+    @property
+    def process(self) -> Process:
+        """What identifies it in all communicators."""
+        return self.node, self.pid
 
 
 @dataclass(slots=True)
@@ -38,7 +49,8 @@ class RasPoll:
 
     `lagging`, `front` (the count that most ranks reached) and `operation` have an entry for each
     communicator and operation. `dead`, `missing` and `failed` are the ranks or processes that RAS
-    names as such.
+    names as such. Only JSON names the other processes: `members` has all of each communicator,
+    `pids` those that answered, and `ahead` those that wait for one that lags.
     """
 
     line: int
@@ -49,6 +61,21 @@ class RasPoll:
     missing: list[RasRank] = field(default_factory=list)
     failed: list[RasRank] = field(default_factory=list)
     ranks: int = 0
+    members: list[RasRank] = field(default_factory=list)
+    pids: set[int] = field(default_factory=set)
+    ahead: set[Process] = field(default_factory=set)
+    #: Group of communicators, as the text numbers it -> ranks in each.
+    sizes: dict[str, int] = field(default_factory=dict)
+
+    def job_ranks(self, world: int) -> dict[Process, int]:
+        """Return the ranks in a job of `world` ranks: those in a communicator of all."""
+        named = (self.members, self.missing, self.dead, *self.lagging.values())
+        return {
+            one.process: one.rank
+            for some in named
+            for one in some
+            if one.size == world and one.rank is not None and one.node is not None
+        }
 
 
 _COMMUNICATOR: Final = re.compile(
@@ -57,13 +84,17 @@ _COMMUNICATOR: Final = re.compile(
 _WHO: Final = re.compile(
     r"\s*(?:Rank (?P<rank>\d{1,7})(?: has (?:launched up to operation (?P<count>\d{1,18})"
     r"|not launched any operations?))?(?P<error>[^-]{0,120}?) ?--? )?"
-    r"(?:(?:GPU (?P<gpu>\d{1,3})(?: \(NVML \d{1,3}\))? managed by process|[Pp]rocess) "
+    r"(?:(?:GPU (?P<gpu>\d{1,3})(?: \(NVML (?P<nvml>\d{1,3})\))? managed by process|[Pp]rocess) "
     r"(?P<pid>\d{1,9}) on node (?P<node>[\w.:-]{1,120})(?: managing GPUs? (?P<gpu2>\d{1,3}))?"
     r"|(?P<nowhere>\[process information not found\]))"
 )
 _RANK_GROUP: Final = re.compile(
     r"\s*(?P<ranks>\d{1,7}) ranks? have (?:launched up to operation (?P<count>\d{1,18})"
     r"|not launched any)"
+)
+#: A row of the table of communicators: group, communicators, nodes, ranks per node, ranks in each.
+_GROUP_ROW: Final = re.compile(
+    r"\s*(?P<group>\d{1,6})\s+\d{1,7}\s+\d{1,7}\s+[\d-]{1,9}\s+(?P<size>\d{1,7})\s+\d{1,9}\s+[A-Z]"
 )
 _OPERATION: Final = re.compile(r"\s*Communicator ranks have different (\w{1,40}) operation counts")
 _STATUS: Final = re.compile(
@@ -108,6 +139,8 @@ def parse_ras(text: str) -> list[RasPoll]:
             communicator = f"{match['id']} {match['hash']}"
             group_count = None
             section = next((word for word in _HEADINGS if word in match["words"]), "ERROR")
+        elif not section and (match := _GROUP_ROW.match(line)):
+            poll.sizes[match["group"]] = int(match["size"])
         elif heading in ("Errors", "Warnings"):
             section = ""
         elif heading in _HEADINGS:
@@ -152,6 +185,8 @@ def _add_rank(
             _int(match["pid"]),
             _int(match["gpu"] or match["gpu2"]),
             count if section == "MISMATCH" else None,
+            poll.sizes.get(communicator.partition("-")[0]),
+            _int(match["nvml"] or match["gpu"]),
         )
         kinds = {"DEAD": poll.dead, "INCOMPLETE": poll.missing, "ERROR": poll.failed}
         if section == "MISMATCH":
@@ -202,6 +237,10 @@ def _make_poll(raw: JsonObject, line: int) -> RasPoll:
         ranks = ranks[:RANKS_MAX]
         poll.ranks = max(poll.ranks, len(ranks))
         _add_lagging(poll, name, ranks, line)
+        lost = [one for one in _list(communicator.get("missing_ranks")) if isinstance(one, dict)]
+        size = _int(communicator.get("size"))
+        poll.members += [_json_rank(rank, line, "", size=size) for rank in ranks + lost]
+        poll.pids.update(pid for rank in ranks if (pid := _int(rank.get("pid"))) is not None)
         for rank in ranks:
             status = _table(rank.get("status"))
             for key in ("init_state", "async_error"):
@@ -209,9 +248,7 @@ def _make_poll(raw: JsonObject, line: int) -> RasPoll:
                 if error is not None and error not in _NO_ERRORS:
                     poll.failed.append(_json_rank(rank, line, f"{key.replace('_', ' ')} {error}"))
                     break
-        for rank in _list(communicator.get("missing_ranks")):
-            if not isinstance(rank, dict):
-                continue
+        for rank in lost:
             status = _table(rank.get("status"))
             if status.get("considered_dead"):
                 poll.dead.append(_json_rank(rank, line, "considered dead"))
@@ -228,6 +265,10 @@ def _add_lagging(poll: RasPoll, name: str, ranks: list[JsonObject], line: int) -
         counts = [(_int(by_operation.get(operation)) or 0, rank) for by_operation, rank in launched]
         front = max(count for count, _ in counts)
         behind = [(count, rank) for count, rank in counts if count < front]
+        if behind:
+            poll.ahead.update(
+                _json_rank(rank, line, "").process for n, rank in counts if n == front
+            )
         if behind and len(behind) * 2 <= len(counts):
             key = f"{name} {operation}"
             poll.front[key] = front
@@ -238,7 +279,9 @@ def _add_lagging(poll: RasPoll, name: str, ranks: list[JsonObject], line: int) -
             ]
 
 
-def _json_rank(raw: JsonObject, line: int, text: str, count: int | None = None) -> RasRank:
+def _json_rank(
+    raw: JsonObject, line: int, text: str, count: int | None = None, size: int | None = None
+) -> RasRank:
     host = raw.get("host")
     return RasRank(
         line,
@@ -248,6 +291,8 @@ def _json_rank(raw: JsonObject, line: int, text: str, count: int | None = None) 
         _int(raw.get("pid")),
         _int(raw.get("cuda_dev")),
         count,
+        size,
+        _int(raw.get("nvml_dev")),
     )
 
 

@@ -100,8 +100,17 @@ _FRAME: Final = re.compile(
     r"\s{2,8}(?P<function>\S.{0,300}?) \((?P<file>[^()]{1,400}?)(?::\d{1,7})?\)\s*$"
 )
 _FAULT_FRAME: Final = re.compile(
-    r'\s{2}File "(?P<file>[^"]{1,400})", line (?:\d{1,7}|\?\?\?) in (?P<function>.{1,200})'
+    r'\s{2}File "(?P<file>[^"]{1,400})", line (?P<line>\d{1,7}|\?\?\?) in (?P<function>.{1,200})'
 )
+
+
+def read_frames(lines: Iterable[str]) -> list[tuple[Frame, int]]:
+    """Return the frames in faulthandler's lines of one thread, each with its line number."""
+    return [
+        (Frame(match["function"].strip(), match["file"]), _number(match["line"]) or 0)
+        for line in lines
+        if (match := _FAULT_FRAME.match(line))
+    ]
 
 
 def parse_stacks(lines: Iterable[str]) -> StackDump:

@@ -31,6 +31,7 @@ from outrider.sdk.failures import PeerTimeout, SigtermListener, StallDetector
 from outrider.sdk.log import warn_once
 from outrider.sdk.settings import why_not_writable
 from outrider.sdk.snapshotter import RankContext, Snapshotter
+from outrider.sdk.stack_reporter import report_stacks
 from outrider.snapshots.errors import SnapshotError
 
 #: Events kept while there is no agent; the oldest are dropped.
@@ -149,6 +150,7 @@ class AgentConnection:
         self._connected = False
         self._tried = threading.Event()
         self._reserve_seconds = 0.0
+        self._training_thread = threading.get_ident()
         self.has_no_room = False
 
     def wait_for_answer(self) -> None:
@@ -263,6 +265,8 @@ class AgentConnection:
         self._passed = []
         self._tried.set()
         self._connected = True
+        if answer.get("stacks"):
+            report_stacks(self._path, self._training_thread)
 
     def _send(self) -> None:
         """Send events, after the answer only: before, the agent does not know the rank."""

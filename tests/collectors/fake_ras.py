@@ -15,16 +15,21 @@ class FakeRas:
 
     `mood` `silent`: no answer, the connection stays open. `stuck`: closes it after `stuck_seconds`.
     `endless`: never stops sending. `junk`, `cut`: invalid and truncated answers.
+    `silent_connections`: so many of the next ones go to a stopped rank, which shares the port.
     """
 
     def __init__(
-        self, answer: str = EMPTY, mood: Mood = "well", stuck_seconds: float = 0.6
+        self, answer: str = EMPTY, mood: Mood = "well", stuck_seconds: float = 0.6, port: int = 0
     ) -> None:
         self.answer = answer
         self.mood = mood
         self.requests = 0
+        self.lines: list[str] = []
+        self.silent_connections = 0
+        self.may_answer = threading.Event()
+        self.may_answer.set()
         self._stuck_seconds = stuck_seconds
-        self._socket = socket.create_server(("127.0.0.1", 0))
+        self._socket = socket.create_server(("127.0.0.1", port), reuse_port=bool(port))
         self.address = f"127.0.0.1:{self._socket.getsockname()[1]}"
         threading.Thread(target=self._serve, daemon=True).start()
 
@@ -34,20 +39,23 @@ class FakeRas:
                 channel, _ = self._socket.accept()
             except OSError:
                 return
-            threading.Thread(target=self._speak, args=(channel,), daemon=True).start()
+            self.silent_connections -= 1
+            arguments = (channel, self.silent_connections >= 0)
+            threading.Thread(target=self._speak, args=arguments, daemon=True).start()
 
-    def _speak(self, channel: socket.socket) -> None:
+    def _speak(self, channel: socket.socket, is_silent: bool) -> None:
         with channel:
             try:
                 with channel.makefile("rb") as lines:
                     for line in lines:
-                        if not self._answer_line(channel, line.decode().strip()):
+                        if not is_silent and not self._answer_line(channel, line.decode().strip()):
                             return
             except OSError:
                 return
 
     def _answer_line(self, channel: socket.socket, line: str) -> bool:
         """Answer one line; return False to close the connection."""
+        self.lines.append(line)
         match self.mood:
             case "silent":
                 return True
@@ -67,6 +75,7 @@ class FakeRas:
             channel.sendall(b"OK\n")
         else:
             self.requests += 1
+            self.may_answer.wait()
             channel.sendall(self.answer.encode())
             return False
         return True

@@ -217,7 +217,8 @@ def sources(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Sources
         "__init__",
         lambda self, seconds: begin(self, min(seconds, WAIT_SECONDS)),
     )
-    monkeypatch.setattr(ras.request_status, "__defaults__", (WAIT_SECONDS,))
+    monkeypatch.setattr(ras, "ANSWER_SECONDS", WAIT_SECONDS)
+    monkeypatch.setattr(ras, "CONNECTIONS_MAX", 1)
     made.save()
     yield made
     made.close()

@@ -3,9 +3,13 @@
 import json
 import os
 import pickle
+import socket
+import subprocess
 from collections.abc import Iterator
 from pathlib import Path
+from types import SimpleNamespace
 
+import msgspec
 import pytest
 from fake_ras import FakeRas
 
@@ -16,11 +20,12 @@ from collectors.runtime.types import (
     CollectorContext,
     CollectorError,
     LocalRank,
-    NotSupported,
+    NoData,
     RankUpdate,
     Readings,
 )
 from outrider.config.collectors import CollectorsSection
+from outrider.launcher.hang_sources import HangSources
 from outrider.signals import Signal
 
 # Form of PyTorch's flight recorder, version 2.10.
@@ -175,7 +180,8 @@ def make_ras(server: FakeRas, folder: Path) -> Ras:
 
 def suspect(job: str, rank: int = 0) -> RankUpdate:
     return RankUpdate(
-        ranks=[LocalRank(job=job, rank=rank, slot=0, attempt=1, pid=1)], suspected_job=job
+        ranks=[LocalRank(job=job, rank=rank, slot=0, attempt=1, pid=100, world=4)],
+        suspected_job=job,
     )
 
 
@@ -205,7 +211,7 @@ def test_reports_rank_that_lags_in_two_answers(server: FakeRas, tmp_path: Path) 
     assert (
         signal.kind,
         signal.job,
-        signal.rank,
+        signal.data["peer_rank"],
         signal.data["last_enqueued"],
         signal.data["front"],
     ) == (
@@ -229,14 +235,20 @@ def test_does_not_report_rank_that_progresses(server: FakeRas, tmp_path: Path) -
 
 
 def test_reports_unreachable_peers_as_errors_of_rank_zero(server: FakeRas, tmp_path: Path) -> None:
-    """A dead rank cannot report an error. The text format gives no rank for a dead process."""
+    """A dead rank cannot report an error. Only a communicator of all ranks gives its number."""
     server.answer = (
-        "NCCL version 2.24.3 compiled with CUDA 12.8\nJob summary\n===========\n\nErrors\n"
+        "NCCL version 2.24.3 compiled with CUDA 12.8\nJob summary\n===========\n\n"
+        "Group     Comms     Nodes     Ranks     Ranks     Ranks    Status  Errors\n"
+        "    #  in group  per comm  per node  per comm  in group\n"
+        "    0         1         2         2         4         4   RUNNING  INCOMPLETE\n"
+        "    1         2         2         1         2         4   RUNNING  INCOMPLETE\n\nErrors\n"
         "======\n\nDEAD\n"
         "  1 job process is considered dead (unreachable via the RAS network)\n"
         "  Process 77 on node 10.0.0.7 managing GPU 5\n\n"
         "#0-0 (cf264af53edbe986) INCOMPLETE\n  Missing communicator data from 1 rank\n"
-        "  Rank 21 -- GPU 5 managed by process 77 on node 10.0.0.7\n"
+        "  Rank 3 -- GPU 1 (NVML 5) managed by process 77 on node 10.0.0.7\n\n"
+        "#1-1 (df264af53edbe986) INCOMPLETE\n  Missing communicator data from 1 rank\n"
+        "  Rank 1 -- GPU 1 (NVML 5) managed by process 77 on node 10.0.0.7\n"
     )
     ras = make_ras(server, tmp_path)
     ras.on_update(suspect("j1"))
@@ -246,23 +258,166 @@ def test_reports_unreachable_peers_as_errors_of_rank_zero(server: FakeRas, tmp_p
         (s.kind, s.rank, s.data["peer"], s.data.get("peer_rank"), s.data["status"])
         for s in outcome.signals
     ] == [
-        ("collective_error", 0, "10.0.0.7", None, "dead"),
-        ("collective_error", 0, "10.0.0.7", 21, "missing"),
+        ("collective_error", 0, "10.0.0.7", 3, "dead"),
     ]
 
 
-def test_silent_ras_is_an_error_within_the_deadline(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_silent_ras_is_an_error_within_the_deadline() -> None:
     server = FakeRas(mood="silent")
     with pytest.raises(CollectorError, match="timed out"):
-        request_status(server.address, seconds=0.2)
+        request_status(server.address, seconds=0.05)
     server.close()
-    with pytest.raises(CollectorError, match="refused"):
-        request_status("127.0.0.1:1")
-    monkeypatch.setattr("collectors.ras.ANSWER_SECONDS", 0.2)
-    empty = Ras(
-        CollectorContext(node="n1", boot="b", state_dir=str(tmp_path), section=CollectorsSection()),
-        CallTracker(),
+
+
+def test_a_connection_that_a_stopped_rank_got_is_made_again(server: FakeRas) -> None:
+    server.silent_connections = 2
+    assert json.loads(request_status(server.address)) == STATUS
+
+
+def test_a_slow_answer_is_awaited_over_several_readings(
+    server: FakeRas, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("collectors.ras.READING_SECONDS", 0.01)
+    server.answer = json.dumps({"communicators": [communicator(4, missing=3)]})
+    server.may_answer.clear()
+    ras = make_ras(server, tmp_path)
+    ras.on_update(suspect("j1"))
+    assert ras.read(1.0).signals == ras.read(2.0).signals == []
+    server.may_answer.set()
+    monkeypatch.setattr("collectors.ras.READING_SECONDS", 10.0)
+    assert len(ras.read(3.0).signals) == 1 and server.requests == 1
+
+
+def communicator(size: int, missing: int) -> dict:
+    lost = {"rank": missing, "host": "192.168.7.2", "pid": 9, "cuda_dev": 3, "nvml_dev": 3}
+    return {"hash": hex(size), "size": size, "ranks": [], "missing_ranks": [lost]}
+
+
+@pytest.mark.parametrize(("sizes", "rank"), [((2, 4), 3), ((2, 3), None)])
+def test_ranks_within_a_smaller_communicator_are_not_reported(
+    server: FakeRas, tmp_path: Path, sizes: tuple[int, ...], rank: int | None
+) -> None:
+    server.answer = json.dumps({"communicators": [communicator(one, one - 1) for one in sizes]})
+    ras = make_ras(server, tmp_path)
+    ras.on_update(suspect("j1"))
+    (signal,) = ras.read(1.0).signals
+    assert [signal.data[key] for key in ("peer", "peer_gpu", "peer_rank")] == [
+        "192.168.7.2",
+        3,
+        rank,
+    ]
+
+
+def test_a_refused_connection_ends_the_inquiry(tmp_path: Path) -> None:
+    with socket.socket() as closed:
+        closed.bind(("127.0.0.1", 0))
+        ras = make_ras(SimpleNamespace(address=f"127.0.0.1:{closed.getsockname()[1]}"), tmp_path)
+        ras.on_update(suspect("j1"))
+        with pytest.raises(CollectorError, match="refused"):
+            ras.read(1.0)
+        assert ras.read(2.0) == Readings()
+
+
+def test_the_next_job_is_not_asked_under_the_old_name(server: FakeRas, tmp_path: Path) -> None:
+    ras = make_ras(server, tmp_path)
+    ras.on_update(suspect("j1"))
+    ras.read(1.0)
+    ras.on_update(RankUpdate(ranks=suspect("j2").ranks))
+    ras.read(20.0)
+    assert server.requests == 1
+
+
+def test_the_answer_of_another_job_is_refused(server: FakeRas, tmp_path: Path) -> None:
+    server.answer = server.answer.replace('"pid": 100', '"pid": 700')
+    ras = make_ras(server, tmp_path)
+    ras.on_update(suspect("j1"))
+    with pytest.raises(CollectorError, match="another job"):
+        ras.read(1.0)
+
+
+def test_a_large_job_is_asked_for_text(server: FakeRas, tmp_path: Path) -> None:
+    ras = make_ras(server, tmp_path)
+    rank = LocalRank(job="j1", rank=0, slot=0, attempt=1, pid=100, world=10_000)
+    ras.on_update(RankUpdate(ranks=[rank], suspected_job="j1"))
+    ras.read(1.0)
+    assert server.lines == ["CLIENT PROTOCOL 2", "VERBOSE STATUS"]
+
+
+def test_reads_its_own_ranks_among_many_dumps(bench: Bench) -> None:
+    ranks = [LocalRank(job="j1", rank=one, slot=one, attempt=1, pid=1) for one in range(504, 512)]
+    bench.collector.on_update(RankUpdate(ranks=ranks))
+    bench.read()
+    for rank in range(512):
+        (bench.dumps / f"trace_{rank}").write_bytes(pickle.dumps(DUMP))
+    signals = [signal for _ in range(4) for signal in bench.read()]
+    assert [(one.job, one.rank) for one in signals] == [("j1", one.rank) for one in ranks]
+
+
+def test_a_late_node_alone_causes_no_dumps(bench: Bench) -> None:
+    os.mkfifo(pipe := f"{bench.folder}/pipe_0.pipe")
+    reader = os.open(pipe, os.O_RDONLY | os.O_NONBLOCK)
+    bench.collector.on_update(
+        RankUpdate(ranks=suspect("j1").ranks, suspected_job="j1", stalled=False)
     )
-    assert isinstance(empty.supported(), NotSupported)
+    bench.read()
+    os.close(reader)
+    assert bench.collector.requests == 0
+
+
+@pytest.fixture
+def launched(tmp_path: Path) -> Iterator[tuple[dict[str, str], RankUpdate]]:
+    """Return what the launcher sets, and the update about a process that has it."""
+    sources = HangSources(tmp_path, {})
+    with subprocess.Popen(
+        ["cat"], stdin=subprocess.PIPE, stdout=subprocess.PIPE, env=os.environ | sources.variables
+    ) as process:
+        os.write(process.stdin.fileno(), b"\n")
+        process.stdout.readline()  # /proc shows the environment only after the exec
+        rank = LocalRank(job="j1", rank=0, slot=0, attempt=1, pid=process.pid, uid=os.getuid())
+        yield sources.variables, RankUpdate(ranks=[rank], suspected_job="j1")
+    sources.close()
+
+
+def unconfigured(kind: type, folder: Path):
+    context = CollectorContext(
+        node="n1", boot="b", state_dir=str(folder), section=CollectorsSection()
+    )
+    return kind(context, CallTracker())
+
+
+@pytest.mark.parametrize("is_own", [True, False])
+def test_finds_the_launchers_pipe_and_dump_if_they_are_the_users(
+    launched, tmp_path: Path, is_own: bool
+) -> None:
+    variables, update = launched
+    if not is_own:
+        update.ranks[0] = msgspec.structs.replace(update.ranks[0], uid=os.getuid() + 1)
+    os.mkfifo(pipe := variables["TORCH_NCCL_DEBUG_INFO_PIPE_FILE"] + "0.pipe")
+    reader = os.open(pipe, os.O_RDONLY | os.O_NONBLOCK)
+    flight = unconfigured(Flight, tmp_path)
+    flight.on_update(update)
+    flight.read(1.0)
+    assert os.read(reader, 9) == b"1" * is_own
+    os.close(reader)
+    Path(variables["TORCH_FR_DUMP_TEMP_FILE"] + "0").write_bytes(pickle.dumps(DUMP))
+    signals = flight.read(2.0).signals + flight.read(3.0).signals
+    assert [(one.job, one.rank) for one in signals] == [("j1", 0)] * is_own
+
+
+def test_finds_ras_on_the_port_that_the_launcher_holds(launched, tmp_path: Path) -> None:
+    variables, update = launched
+    ras = unconfigured(Ras, tmp_path)
+    ras.on_update(update)
+    assert isinstance(ras.read(1.0), NoData), "a job without NCCL"
+    server = FakeRas(port=int(variables["NCCL_RAS_ADDR"].rpartition(":")[2]))
+    ras.on_update(update)
+    ras.read(2.0)
+    server.close()
+    assert server.requests == 1
+
+
+def test_the_launcher_leaves_the_users_variables_alone(tmp_path: Path) -> None:
+    names = ("NCCL_RAS_ADDR", "TORCH_NCCL_DEBUG_INFO_PIPE_FILE", "TORCH_NCCL_DEBUG_INFO_TEMP_FILE")
+    assert (
+        HangSources(tmp_path, dict.fromkeys((*names, "TORCH_FR_BUFFER_SIZE"), "")).variables == {}
+    )

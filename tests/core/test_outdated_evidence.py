@@ -9,15 +9,17 @@ Evidence = Callable[[Cluster, float], None]
 
 
 def flight_records(cluster: Cluster, observed: float) -> None:
-    for rank in range(4):
-        done = 70 if rank == 1 else 71
-        group = {"enqueued": done + (rank != 1), "started": done, "completed": done, "size": 4}
-        data = cluster.start() | {"0": group, "observed_s": observed}
-        cluster.signal("flight_record", job="j1", rank=rank, data=data)
+    """Send two dumps of each rank, in which the device of rank 1 has stopped."""
+    for age in (3, 0):
+        for rank in range(4):
+            started = 71 if rank == 1 else 72
+            group = {"enqueued": 72, "started": started, "completed": 71, "op": "all_reduce"}
+            data = cluster.start() | {"0": group, "observed_s": observed - age}
+            cluster.signal("flight_record", job="j1", rank=rank, data=data)
 
 
-def ras_report(cluster: Cluster, observed: float) -> None:
-    report = {"group": "0xa", "last_enqueued": 70, "front": 72, "by": "ras", "observed_s": observed}
+def watchdog_report(cluster: Cluster, observed: float) -> None:
+    report = {"group": "0", "seq": 72, "op": "ALLREDUCE", "observed_s": observed}
     cluster.signal("collective_timeout", job="j1", rank=1, data=cluster.start() | report)
 
 
@@ -35,14 +37,14 @@ def cluster() -> Cluster:
     return cluster
 
 
-@pytest.mark.parametrize("evidence", [flight_records, ras_report])
+@pytest.mark.parametrize("evidence", [flight_records, watchdog_report])
 def test_evidence_from_within_a_hang_restarts_the_job(cluster: Cluster, evidence: Evidence) -> None:
     pause(cluster, 10)
     evidence(cluster, cluster.now)
     assert "restart" in pause(cluster, 40)
 
 
-@pytest.mark.parametrize("evidence", [flight_records, ras_report])
+@pytest.mark.parametrize("evidence", [flight_records, watchdog_report])
 @pytest.mark.parametrize("seconds", [1, 200])
 def test_a_step_outdates_it(cluster: Cluster, evidence: Evidence, seconds: float) -> None:
     evidence(cluster, cluster.now)
@@ -51,14 +53,14 @@ def test_a_step_outdates_it(cluster: Cluster, evidence: Evidence, seconds: float
     assert cluster.changes("confirmed")[0].subject.node is None
 
 
-@pytest.mark.parametrize("evidence", [flight_records, ras_report])
+@pytest.mark.parametrize("evidence", [flight_records, watchdog_report])
 def test_it_is_outdated_also_if_it_arrives_late(cluster: Cluster, evidence: Evidence) -> None:
     pause(cluster, 10)
     evidence(cluster, cluster.now - 15)
     assert pause(cluster, 60) == ["page", "snapshot"]
 
 
-@pytest.mark.parametrize("evidence", [flight_records, ras_report])
+@pytest.mark.parametrize("evidence", [flight_records, watchdog_report])
 def test_another_phase_outdates_it(cluster: Cluster, evidence: Evidence) -> None:
     evidence(cluster, cluster.now)
     pause(cluster, 1)

@@ -47,6 +47,7 @@ def test_watch_names_the_rank_that_sleeps(start: Start) -> None:
     process = start(script, "--watch", "--nproc-per-node=2", "--log-dir=logs")
     first = next(line for line in process.stderr if "opened" in line or "no progress" in line)
     assert "(job.hang) opened" in first
+    assert "the others wait for rank 1; stacks: rank 1: sleep (" in first
     assert "the hang is in rank 1: the others wait" in process.stderr.readline()
     process.terminate()
     assert "the site's log: " in end(process)[2]

@@ -89,7 +89,8 @@ class ExitRule(Rule):
         now: float,
     ) -> None:
         """Note that a rank's collective failed: if the rank ends now, it is a victim."""
-        if signal.job is not None and signal.rank is not None and not payload.recovered:
+        has_failed = not payload.recovered and payload.by != "ras"
+        if signal.job is not None and signal.rank is not None and has_failed:
             if len(self._complained) > 100_000:
                 self._complained.clear()
             self._complained[(signal.job, signal.rank)] = now

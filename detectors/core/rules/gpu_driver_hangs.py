@@ -89,7 +89,7 @@ class GpuDriverRule(Rule):
 
     def explain_exit(self, state: JobState, rank: int, text: str, now: float) -> ExitCause:
         """Return whether the rank's GPU was suspected already; the exit then confirms that."""
-        node, index = state.slots[rank]
+        node, index = self.cluster.slot_of(state, rank)
         piece = confirmation(now, "process_exit", Subject(job=state.name, rank=rank), text)
         gpu = self.gpus.at(node, index)
         if gpu is not None and id(gpu) in self.stuck:

@@ -497,7 +497,7 @@ class GpuXidRule(Rule):
     def explain_exit(self, state: JobState, rank: int, text: str, now: float) -> ExitCause:
         """Return whether an error of the node's GPUs explains the exit, which then confirms it."""
         job = state.name
-        node, index = state.slots[rank]
+        node, index = self.cluster.slot_of(state, rank)
         self._rank_failed(job, rank, node, index, now)
         cases = self.cases.get(node, ())
         for case in sorted(cases, key=lambda case: not _is_about(case, index)):
@@ -513,7 +513,7 @@ class GpuXidRule(Rule):
 
     def exit_lead(self, state: JobState, rank: int, now: float) -> ExitLead | None:
         """Return a lead if the driver has just reported a fault of the rank's own GPU."""
-        node, index = state.slots[rank]
+        node, index = self.cluster.slot_of(state, rank)
         is_suspected = any(
             _is_about(case, index) and now - case.last <= VICTIM_SECONDS and not case.old
             for case in self.cases.get(node, ())
@@ -540,7 +540,9 @@ class GpuXidRule(Rule):
             return
         for state in self.cluster.jobs_on(cause.gpu.node):
             for rank, (code, when) in sorted(state.exits.items()):
-                node, index = state.slots[rank] if 0 <= rank < state.size else ("", -1)
+                node, index = (
+                    self.cluster.slot_of(state, rank) if 0 <= rank < state.size else ("", -1)
+                )
                 same = node == cause.gpu.node and cause.gpu.index in (None, index)
                 if same and now - when <= EXIT_SECONDS and code not in (0, -15, 143):
                     text = f"rank {rank} of {state.name} ended with {code}"
@@ -619,7 +621,7 @@ class GpuXidRule(Rule):
         gpus = case.gpus_of_cause() if asking else []
         several = len(gpus) > 1 and fault in OF_THE_MACHINE
         whole_node = False
-        subject, occupant = gpu.subject(), self.cluster.rank_on(gpu.node, gpu.index)
+        subject, occupant = gpu.subject(), self.cluster.rank_on(gpu.node, gpu.index, gpu.uuid)
         if several:
             subject = gpu.subject()  # the first one; its rank alone is not what matters
             names = ", ".join(str(one.pci or one.index) for one in gpus[:NAMED_GPUS])
@@ -673,7 +675,7 @@ class GpuXidRule(Rule):
         if errors.add(gpu, reading, payload, piece, now):
             self._report_repetitions(errors, now)
 
-    def _rank_failed(self, job: str, rank: int, node: str, index: int, now: float) -> None:
+    def _rank_failed(self, job: str, rank: int, node: str, index: int | None, now: float) -> None:
         """Handle a rank that failed: different jobs that one GPU breaks are a second layer."""
         errors = self._programs.get(node)
         gpu = self.gpus.at(node, index) if errors is not None else None
@@ -740,7 +742,7 @@ def _is_info(reading: Reading) -> bool:
     return reading.role == "info"
 
 
-def _is_about(case: CodeCase, index: int) -> bool:
+def _is_about(case: CodeCase, index: int | None) -> bool:
     """Return whether a cause or verdict of the case is about the GPU with this index."""
     return any(line.gpu.index == index for line in case.of_role("cause", "verdict"))
 

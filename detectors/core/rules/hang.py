@@ -4,26 +4,30 @@ Its phase, its own pace, and how far its ranks are in their collectives show it.
 
 Any counter that moves is progress. In training a job has a pace, so a stop is noticed after a few
 steps; that alone is a page and a copy of the state, for healthy steps reach 3.4 times the median. A
-restart needs the phase's own limit, or a
-second layer: collectives that time out, records that show who is missing. What was observed before
-the job's last progress does not count: the ranks have gone on since.
+restart needs the phase's own limit, or a second layer: collectives that time out, or records that
+show twice that a device has stopped. A host that the others wait for is named but is no second
+layer, for it may be writing a checkpoint. What was observed before the job's last progress does not
+count: the ranks have gone on since.
 """
 
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 
-from detectors.core.collective_waits import Head, head_of_chain, timeout_record
+from detectors.core.collective_waits import timeout_record
 from detectors.core.engine_memory import EngineMemory
+from detectors.core.rank_positions import Behind, RankPositions
 from detectors.core.rules.base import Handler, Rule, RuleContext
+from detectors.core.rules.hang_culprits import STUCK_STATES, Culprits, OddGpu, is_loading
 from detectors.core.state import PACE_STEPS, JobState, observed_t
-from outrider.incidents import Evidence, VoteDetails, confirmation
+from outrider.incidents import CopyRequest, Evidence, VoteDetails, confirmation, short_hash
 from outrider.signals import (
+    CollectiveErrorPayload,
     CollectiveTimeoutPayload,
     FlightRecordPayload,
-    GroupRecord,
     KernelPayload,
     Payload,
     Signal,
+    StacksPayload,
     Subject,
 )
 
@@ -31,51 +35,31 @@ from outrider.signals import (
 AGAIN_SECONDS = 5.0
 #: While a node of the job is suspected its verdict is awaited, until this long after its limits.
 NODE_FIRST_MARGIN_SECONDS = 10.0
-#: Records come one by one; this long after the newest one no more are awaited.
-SETTLE_SECONDS = 3.0
-#: A rank without a record is suspected only if this share of the others has one: the record may be
-#: missing, not the rank.
-ENOUGH = 0.5
-#: Records of collectives older than this belong to another hang.
-RECORD_SECONDS = 900.0
 #: Time-outs that are kept as evidence for one job.
 TIMEOUTS_MAX = 8
-#: At most this part of a job's ranks waits for data while the others wait for them; where more do,
-#: the job is loading.
-LOADING_PART = 0.25
-#: States of a rank's process in the kernel that explain why it does nothing, and their culprit.
-STUCK_STATES = {
-    "process_stopped": ("is stopped (SIGSTOP or a debugger)", "app"),
-    "process_disk": ("is blocked in the kernel", "storage"),
-}
-#: Ranks finish a step, and report what they do next, within this time of each other.
-SAME_STEP_SECONDS = 1.0
-
-
-#: (nodes, since, now) -> the one GPU among them that idles while the others spin in a collective,
-#: by readings since that time, and in words; or None.
-OddGpu = Callable[[Collection[str], float, float], tuple[Subject, str] | None]
+#: The ranks are first asked where they are this long before a stall is reported, so that the report
+#: has two answers; but not before half of the time has passed.
+ASK_AHEAD_SECONDS = 12.0
+#: Times between further requests; the last one is repeated.
+ASK_AGAIN_SECONDS = (5.0, 25.0, 60.0, 120.0, 300.0)
+#: With more ranks than this, answers are judged together after `TOGETHER_SECONDS`, not one by one.
+AT_ONCE_RANKS, TOGETHER_SECONDS = 64, 1.0
 
 
 @dataclass(slots=True)
-class _Record:
-    """How far a rank was in its collectives: when that was observed, and when it arrived."""
+class _Requests:
+    """How often the ranks of a job were asked where they are.
 
-    observed_t: float
-    arrived_t: float
-    groups: dict[str, GroupRecord]
+    Attributes:
+        in_step: since it finished `step`; all witnesses name a request by this number.
+        in_stall: since it last moved, at `moved_t`.
+    """
 
-
-@dataclass(slots=True)
-class _Charge:
-    """What a hung job is suspected of, while it is put together."""
-
-    subject: Subject
-    text: str
-    pieces: list[Evidence]
-    fault: str = "job.hang"
-    culprit: str | None = None
-    code: str = "still"
+    step: int
+    moved_t: float
+    in_step: int = 0
+    in_stall: int = 0
+    next_t: float = 0.0
 
 
 class HangRule(Rule):
@@ -84,6 +68,7 @@ class HangRule(Rule):
     Args:
         node_suspected: (node, now) -> seconds for which a node has been suspected, or None.
         odd_gpu: see `OddGpu`.
+        request: sends a request to the nodes of a job.
     """
 
     def __init__(
@@ -91,16 +76,19 @@ class HangRule(Rule):
         context: RuleContext,
         node_suspected: Callable[[str, float], float | None],
         odd_gpu: OddGpu,
+        request: Callable[[CopyRequest], None],
     ) -> None:
         super().__init__(context)
         self._node_suspected = node_suspected
         self._odd_gpu = odd_gpu
+        self._request = request
         #: Jobs that hang: name -> in words; and the fault they are suspected of.
         self.suspected: dict[str, str] = {}
         self._faults: dict[str, str] = {}
         #: The odd GPU of a hung job: until the job moves, older readings hold.
         self._odd: dict[str, tuple[Subject, str]] = {}
-        self._records: dict[str, dict[int, _Record]] = {}
+        self._positions: dict[str, RankPositions] = {}
+        self._requests: dict[str, _Requests] = {}
         #: Job -> time-outs of its collectives, each with the time when it was observed.
         self._timeouts: dict[str, list[tuple[float, Evidence]]] = {}
         #: Job -> rank -> state of its process, a key of `STUCK_STATES`.
@@ -112,7 +100,9 @@ class HangRule(Rule):
     def reads(self) -> Mapping[str, Handler]:
         return {
             "collective_timeout": self._timeout,
+            "collective_error": self._unreachable,
             "flight_record": self._flight_record,
+            "stacks": self._stacks,
             "kernel": self._process,
             "process_exit": self._process_exit,
         }
@@ -168,7 +158,8 @@ class HangRule(Rule):
             self.suspected,
             self._faults,
             self._odd,
-            self._records,
+            self._positions,
+            self._requests,
             self._timeouts,
             self._stuck,
         ):
@@ -188,8 +179,13 @@ class HangRule(Rule):
         observed = observed_t(signal, payload, now)
         if state is None or self._is_outdated(state, observed):
             return
+        if payload.by == "ras":
+            self._behind(state, signal, payload, bool(payload.waits), now)
+            return
         if signal.rank is not None:
-            self._record(state, signal.rank, _Record(observed, now, timeout_record(payload)))
+            self._positions_of(state).add_timeout(
+                signal.rank, timeout_record(payload), observed, now
+            )
         known = self._timeouts.setdefault(state.name, [])
         if len(known) < TIMEOUTS_MAX:
             what = payload.op or "a collective"
@@ -197,7 +193,46 @@ class HangRule(Rule):
             text = signal.text or f"rank {signal.rank}: {what} timed out after {seconds} s"
             subject = Subject(job=state.name, rank=signal.rank)
             known.append((observed, confirmation(now, "collective_timeout", subject, text)))
-        self._judge_jobs([state], now)
+        self._judge_soon(state, now)
+
+    def _unreachable(self, signal: Signal, payload: CollectiveErrorPayload, now: float) -> None:
+        state = self.cluster.jobs.get(signal.job or "")
+        if state is None or payload.ranks_of != "job":
+            return
+        if not self._is_outdated(state, observed_t(signal, payload, now)):
+            self._behind(state, signal, payload, False, now)
+
+    def _behind(
+        self,
+        state: JobState,
+        signal: Signal,
+        payload: CollectiveErrorPayload | CollectiveTimeoutPayload,
+        waits: bool,
+        now: float,
+    ) -> None:
+        """Handle a process that RAS names. The signal's own rank is never that of the job."""
+        rank = payload.peer_rank
+        if rank is None and (node := self.cluster.names.node_at(payload.peer)) is not None:
+            found = self.cluster.rank_on(node, payload.peer_gpu)
+            rank = found.rank if found.job == state.name else None
+        if rank is not None and not 0 <= rank < state.size:
+            rank = None
+        text = signal.text or "NCCL RAS: it has launched less than its peers"
+        behind = Behind(observed_t(signal, payload, now), rank, text, waits)
+        self._positions_of(state).add_behind((payload.peer, signal.process, rank), behind)
+        if state.name in self.suspected:
+            self.wake_at(now + TOGETHER_SECONDS)  # the answer may name more
+
+    def _stacks(self, signal: Signal, payload: StacksPayload, now: float) -> None:
+        """Handle the stacks of a node's ranks."""
+        state = self.cluster.jobs.get(signal.job or "")
+        observed = observed_t(signal, payload, now)
+        if state is None or self._is_outdated(state, observed):
+            return
+        ranks = state.node_ranks.get(signal.node or "", ())
+        self._positions_of(state).add_stacks(payload.places, ranks, observed)
+        if state.name in self.suspected:
+            self._judge_soon(state, now)
 
     def _flight_record(self, signal: Signal, payload: FlightRecordPayload, now: float) -> None:
         """Handle a record of how far a rank is in its collectives."""
@@ -205,9 +240,15 @@ class HangRule(Rule):
         observed = observed_t(signal, payload, now)
         if state is None or signal.rank is None or self._is_outdated(state, observed):
             return
-        self._record(state, signal.rank, _Record(observed, now, payload.groups))
-        if state.name in self.suspected or self.is_hung(state, now):
+        self._positions_of(state).add_dump(signal.rank, payload.groups, observed, now)
+        if state.name in self.suspected:
+            self._judge_soon(state, now)
+
+    def _judge_soon(self, state: JobState, now: float) -> None:
+        if state.size <= AT_ONCE_RANKS:
             self._judge_jobs([state], now)
+        else:
+            self.wake_at(now + TOGETHER_SECONDS)
 
     def _process(self, signal: Signal, payload: KernelPayload, now: float) -> None:
         """Note that a rank's process is stopped or blocked in the kernel, or runs again."""
@@ -231,29 +272,16 @@ class HangRule(Rule):
         self.cluster.count("older than the job's progress")
         return True
 
-    def _record(self, state: JobState, rank: int, newest: _Record) -> None:
-        if not 0 <= rank < state.size:
-            return
-        records = self._records.setdefault(state.name, {})
-        before = records.get(rank)
-        is_current = before is not None and before.observed_t >= state.progress_t
-        known = dict(before.groups) if before is not None and is_current else {}
-        for name, record in newest.groups.items():
-            # A watchdog reports in two lines: the collective, and the last ones enqueued and
-            # completed.
-            known[name] = known[name] | record if name in known else record
-        records[rank] = _Record(newest.observed_t, newest.arrived_t, known)
+    def _positions_of(self, state: JobState) -> RankPositions:
+        """Return what is known of a job's ranks since its last progress.
 
-    def _current_records(self, state: JobState) -> dict[int, _Record]:
-        """Return the records that are not older than the job's last progress, by rank.
-
-        They are sorted out here and not at each step, which must not cost time for each rank.
+        The rest is sorted out here and not at each step, which must not cost time for each rank.
         """
-        return {
-            rank: record
-            for rank, record in self._records.get(state.name, {}).items()
-            if record.observed_t >= state.progress_t
-        }
+        positions = self._positions.get(state.name)
+        if positions is None:
+            positions = self._positions[state.name] = RankPositions()
+        positions.forget_before(state.progress_t)
+        return positions
 
     # --- time ---
 
@@ -284,7 +312,7 @@ class HangRule(Rule):
         usual = state.steps.value
         # While a few ranks load data and the others wait, the pace of training counts, whatever a
         # load may take.
-        paced = phase == "train" or (phase == "data" and not _is_loading(state))
+        paced = phase == "train" or (phase == "data" and not is_loading(state))
         if paced and usual is not None and len(state.steps) >= PACE_STEPS and state.steps_seen >= 1:
             soft = max(self.policy.hang_steps * usual, self.policy.hang_seconds_min)
             return min(soft, hard), hard
@@ -320,6 +348,10 @@ class HangRule(Rule):
         for when in (soft_t, hard_t):
             if when > now:
                 self.wake_at(when)
+        if self.thresholds.is_ongoing:
+            self._ask_ranks(
+                state, max(soft_t - ASK_AHEAD_SECONDS, (state.moved_t + soft_t) / 2), now
+            )
         if now < soft_t:
             return None
         if self._node_first(state, now):
@@ -335,6 +367,28 @@ class HangRule(Rule):
         self.wake_at(now + AGAIN_SECONDS)
         return text if is_new else None
 
+    def _ask_ranks(self, state: JobState, first_t: float, now: float) -> None:
+        """From `first_t` on, ask the ranks of a job that stands where they are."""
+        if now < first_t:
+            self.wake_at(first_t)
+            return
+        asked = self._requests.get(state.name)
+        if asked is None or (asked.step, asked.moved_t) != (state.step, state.moved_t):
+            in_step = asked.in_step if asked is not None and asked.step == state.step else 0
+            asked = self._requests[state.name] = _Requests(state.step, state.moved_t, in_step)
+        if now >= asked.next_t:
+            if state.failed_t is not None or self._node_first(state, now):
+                return  # the cause is known
+            name = short_hash("stalled", state.name, state.incarnation, state.step, asked.in_step)
+            reason = f"no progress for {now - state.moved_t:.0f} s"
+            self._request(
+                CopyRequest(decision_id=name, job=state.name, reason=reason, stalled=True)
+            )
+            asked.next_t = now + ASK_AGAIN_SECONDS[min(asked.in_stall, len(ASK_AGAIN_SECONDS) - 1)]
+            asked.in_step += 1
+            asked.in_stall += 1
+        self.wake_at(asked.next_t)
+
     def _node_first(self, state: JobState, now: float) -> bool:
         """Return whether a silent node of the job is being judged.
 
@@ -349,40 +403,34 @@ class HangRule(Rule):
     def _suspect(
         self, state: JobState, phase: str, text: str, past_limit: bool, now: float
     ) -> None:
-        head, loading = self._head(state, now), _loading_ranks(state)
-        pieces = [
-            confirmation(
-                now, "step", Subject(job=state.name), f"no progress since step {state.step}"
-            )
-        ]
-        pieces += [piece for _, piece in self._timeouts.get(state.name, ())]
-        charge = _Charge(Subject(job=state.name), text, pieces)
-        if head is not None:
-            self._blame_head(charge, state, head, now)
-        else:
-            self._blame_without_head(charge, state, phase, loading, now)
-        if loading and (head is None or set(head.ranks) <= set(loading)):
-            charge.fault = "job.dataloader_stall"
-            charge.culprit = "data"
-            names = ", ".join(map(str, loading[:4])) + (" .." if len(loading) > 4 else "")
-            why = f"in the data loader: rank {names}, and no other"
-            charge.pieces.append(confirmation(now, "phase", Subject(job=state.name), why))
-            charge.text += f"; rank {names} waits for data, the others wait for it"
+        positions = self._positions_of(state)
+        # While records still come in, half of them name the wrong rank: a restart waits these few
+        # seconds for the right one.
+        settled_t = positions.settled_t(state.size)
+        if now < settled_t:
+            self.wake_at(settled_t)
+        odd = self._odd_gpu(state.node_ranks, state.progress_t, now) or self._odd.get(state.name)
+        if odd is not None and odd[0].job == state.name:
+            self._odd[state.name] = odd
+        stuck = self._stuck.get(state.name, {})
+        culprits = Culprits(self.cluster, state, positions, stuck, self._odd.get(state.name), now)
+        charge = culprits.charge(phase, text, has_records=now >= settled_t)
+        timeouts = [piece for _, piece in self._timeouts.get(state.name, ())]
+        since = f"no progress since step {state.step}"
+        pieces = (confirmation(now, "step", Subject(job=state.name), since), *timeouts)
         if not past_limit and self.thresholds.is_ongoing:
             charge.text += f"; the limit for a restart is {self.limits(state)[1]:.0f} s"
-        # While records still come in, half of them name the wrong rank: a restart waits these few
-        # seconds for the right one. A rank that waits for data has its phase's own limit.
+        # A rank that waits for data has its phase's own limit.
         second_layer = (
             charge.fault != "job.dataloader_stall"
-            and len({piece.layer for piece in charge.pieces}) > 1
-            and not self._unsettled(state, now)
+            and (bool(timeouts) or charge.is_certain)
+            and now >= settled_t
         )
         before = self._faults.get(state.name)
         if before is not None and before != charge.fault:
             self.suspicions.retract_subject(
                 before, Subject(job=state.name), now, f"it is {charge.fault}", state.incarnation
             )
-        stuck = self._stuck.get(state.name, {})
         stopped = sorted(rank for rank in stuck if stuck[rank] == "process_stopped")
         self._faults[state.name] = charge.fault
         self.suspected[state.name] = charge.text
@@ -392,7 +440,7 @@ class HangRule(Rule):
             key_subject=Subject(job=state.name),
             now=now,
             incarnation=state.incarnation,
-            evidence=tuple(charge.pieces),
+            evidence=(*pieces, *charge.pieces),
             response="restart" if past_limit or second_layer else "page",
             decisive=past_limit or not second_layer,
             reason=charge.text,
@@ -405,153 +453,14 @@ class HangRule(Rule):
             ),
         )
 
-    def _blame_head(self, charge: _Charge, state: JobState, head: Head, now: float) -> None:
-        """Name the ranks that are missing by the records of the ranks' collectives."""
-        subject = Subject(job=state.name, rank=head.ranks[0] if head.ranks else None)
-        charge.pieces.append(confirmation(now, "flight_record", subject, head.text))
-        charge.text += f"; {len(head.waiting)} ranks wait: {head.text}"
-        charge.code = "head_found"
-        if head.ranks:
-            charge.subject = self._place(state, list(head.ranks), charge.subject)
-        accusers = {state.slots[rank][0] for rank in head.waiting if 0 <= rank < state.size}
-        if head.desync:
-            charge.fault = "job.desync"
-            charge.culprit = "app"
-        elif len(accusers) == 1 and charge.subject.node not in accusers:
-            charge.text += f"; only {min(accusers)} says so, so no node is taken out of service"
-        elif len(head.ranks) == 1:
-            charge.culprit = "gpu" if head.stuck else "node"
-        elif charge.subject.node is not None:
-            charge.culprit = "node"
-
-    def _blame_without_head(
-        self, charge: _Charge, state: JobState, phase: str, loading: list[int], now: float
-    ) -> None:
-        """Name the reason of a hang without records.
-
-        A rank loads data, a GPU idles, a rank alone is late, or the phase itself waits for
-        something.
-        """
-        odd = self._odd_gpu(state.node_ranks, state.progress_t, now) or self._odd.get(state.name)
-        if len(stuck := self._stuck.get(state.name, {})) == 1:
-            [(rank, process)] = stuck.items()
-            text, charge.culprit = STUCK_STATES[process]
-            charge.subject, charge.code = _slot_subject(state, rank), process
-            charge.text += f"; rank {rank} {text}"
-        elif loading:
-            charge.subject = self._place(state, loading, charge.subject)
-            charge.code = "in_data"
-        elif odd is not None and odd[0].job == state.name:
-            self._odd[state.name] = odd
-            charge.subject, charge.culprit, charge.code = odd[0], "gpu", "odd_one"
-            charge.pieces.append(confirmation(now, "gpu_state", odd[0], odd[1]))
-            charge.text += f"; rank {odd[0].rank} is {odd[1]}"
-        elif (late := _laggard(state)) is not None:
-            charge.subject = _slot_subject(state, late)
-            charge.code = "laggard"
-            charge.text += f"; rank {late} alone has not finished step {state.step}"
-        elif phase == "checkpoint":
-            charge.culprit = "storage"
-            charge.code = "in_save"
-        elif phase == "data" and _is_loading(state):
-            charge.fault, charge.culprit, charge.code = "job.dataloader_stall", "data", "in_data"
-
-    def _place(self, state: JobState, ranks: list[int], subject: Subject) -> Subject:
-        """Return the subject with the one rank, or the one node, that the ranks have in common."""
-        if len(ranks) == 1:
-            return _slot_subject(state, ranks[0])
-        nodes = {state.slots[rank][0] for rank in ranks if rank < state.size}
-        return subject | Subject(node=nodes.pop() if len(nodes) == 1 else None, rank=ranks[0])
-
-    def _head(self, state: JobState, now: float) -> Head | None:
-        """Return the ranks that all others wait for, by their records.
-
-        None while more records are on their way.
-        """
-        fresh = {
-            rank: record.groups
-            for rank, record in self._current_records(state).items()
-            if now - record.arrived_t <= RECORD_SECONDS
-        }
-        if not fresh or self._unsettled(state, now):
-            return None
-        head = head_of_chain(fresh, state.groups, state.size)
-        few = head is not None and head.missing and len(fresh) < ENOUGH * state.size
-        return None if few else head
-
-    def _unsettled(self, state: JobState, now: float) -> bool:
-        """Return whether more records are on their way."""
-        records = self._current_records(state)
-        if not records or len(records) >= state.size:
-            return False
-        newest = max(record.arrived_t for record in records.values())
-        if now < newest + SETTLE_SECONDS:
-            self.wake_at(newest + SETTLE_SECONDS)
-            return True
-        return False
-
     def _release(self, state: JobState, now: float, reason: str) -> None:
         """Retract the suspicion of a job."""
         self.suspected.pop(state.name)
         fault = self._faults.pop(state.name)
         self._odd.pop(state.name, None)
         self._timeouts.pop(state.name, None)
-        self._records.pop(state.name, None)
+        self._positions.pop(state.name, None)
         self.suspicions.retract_subject(
             fault, Subject(job=state.name), now, reason, state.incarnation
         )
         self._wake()
-
-
-def _laggard(state: JobState) -> int | None:
-    """Return the one rank that has not reported the step that almost all others finished."""
-    late = [rank for rank, step in enumerate(state.rank_step) if 0 <= step < state.step]
-    finished = state.rank_step.count(state.step)
-    alone = len(late) == 1 and state.size >= 3 and finished >= ENOUGH * state.size
-    return late[0] if alone else None
-
-
-def _slot_subject(state: JobState, rank: int) -> Subject:
-    """Return a rank with the node and GPU that it runs on."""
-    node, gpu = state.slots[rank]
-    return Subject(job=state.name, node=node, gpu=gpu, rank=rank)
-
-
-def _is_loading(state: JobState) -> bool:
-    """Return whether the job as a whole waits for data.
-
-    It reported so as one, or a good part of its ranks did.
-    """
-    return not state.rank_phase or len(_in_data(state)) > LOADING_PART * state.size
-
-
-def _loading_ranks(state: JobState) -> list[int]:
-    """Return the ranks that are in their data loaders while most have gone on.
-
-    Empty if a good part of the job loads.
-    """
-    ranks = _in_data(state)
-    if ranks:
-        return ranks if len(ranks) <= LOADING_PART * state.size else []
-    return _between_steps(state)
-
-
-def _between_steps(state: JobState) -> list[int]:
-    """Return the few ranks that are between two steps while most wait for them inside one.
-
-    A script loads its data there, without any call that says so.
-    """
-    outside = sorted(rank for rank, step in state.stalled.items() if step is None)
-    inside = len(state.stalled) - len(outside)
-    few = len(outside) <= max(1, LOADING_PART * state.size)
-    return outside if few and inside >= ENOUGH * state.size else []
-
-
-def _in_data(state: JobState) -> list[int]:
-    """Return the ranks that have reported to wait for data since the job's last step."""
-    since = state.step_t - SAME_STEP_SECONDS
-    return sorted(
-        rank
-        for rank, phase in state.rank_phase.items()
-        if phase == "data" and rank >= 0 and state.rank_phase_t[rank] >= since
-    )

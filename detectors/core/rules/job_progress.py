@@ -3,7 +3,7 @@
 from collections.abc import Mapping
 
 from detectors.core.rules.base import Handler, Rule, RuleContext
-from outrider.signals import JobPayload, Payload, PhasePayload, Signal, StepPayload
+from outrider.signals import JobPayload, Payload, PhasePayload, RankGpusPayload, Signal, StepPayload
 
 
 class JobProgressRule(Rule):
@@ -24,6 +24,7 @@ class JobProgressRule(Rule):
             "step": self._step,
             "phase": self._phase,
             "job": self._job,
+            "rank_gpus": self._rank_gpus,
             "process_exit": self._process_exit,
         }
 
@@ -42,6 +43,10 @@ class JobProgressRule(Rule):
             self.rules.phase_reported(state, now)
             if self._restarted:
                 self._announce_attempts(now)
+
+    def _rank_gpus(self, signal: Signal, payload: RankGpusPayload, now: float) -> None:
+        if signal.node is not None and signal.job is not None:
+            self.cluster.set_rank_gpus(signal.node, signal.job, payload.uuids)
 
     def _job(self, signal: Signal, payload: JobPayload, now: float) -> None:
         if (state := self.cluster.update_job(signal, payload, now)) is not None:

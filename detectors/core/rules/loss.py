@@ -466,8 +466,7 @@ class LossRule:
     ) -> None:
         subject = Subject(job=state.name)
         if rank is not None and 0 <= rank < state.size:
-            node, gpu = state.slots[rank]
-            subject |= Subject(rank=rank, node=node, gpu=gpu)
+            subject = self.cluster.rank_subject(state, rank)
         piece = confirmation(now, "step", subject, text)
         if (series := self._series.get(state.name)) is not None:
             series.suspected.add(fault)

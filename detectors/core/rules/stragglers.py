@@ -155,27 +155,27 @@ class StragglerRule:
             if pace.compute
             else 0.0
         )
-        gpu = state.slots[rank][1]
+        gpu = self.cluster.slot_of(state, rank)[1]
         text = (
             f"rank {rank} on {node} is the slow one in {pace.slow.count(rank)} of "
             f"{len(pace.slow)} steps"
         )
         text += f", its own work takes {excess:.2f} times the median rank's" if excess else ""
         mates = [one for one in state.node_ranks[node] if one != rank]
-        culprit = "gpu" if mates and gpu >= 0 else "node"
-        subject = Subject(job=state.name, node=node, gpu=gpu, rank=rank)
+        culprit = "gpu" if mates and (gpu is None or gpu >= 0) else "node"
+        subject = self.cluster.rank_subject(state, rank)
         self._suspect(state, pace, "job.straggler", subject, now, text, "persistent", culprit)
-        return ((node, gpu, text),)
+        return ((node, gpu, text),) if gpu is not None else ()
 
     def _loader(self, state: JobState, pace: _Pace, now: float) -> None:
         rank = _persistent(pace.starved)
         if rank is not None:
-            node, gpu = state.slots[rank]
+            node = state.slots[rank][0]
             text = (
                 f"rank {rank} on {node} waits for its data in {pace.starved.count(rank)} of "
                 f"{len(pace.starved)} steps"
             )
-            subject = Subject(job=state.name, node=node, gpu=gpu, rank=rank)
+            subject = self.cluster.rank_subject(state, rank)
             self._suspect(
                 state, pace, "job.dataloader_stall", subject, now, text, "starved", "data"
             )

@@ -1,0 +1,231 @@
+"""Name what a job that makes no progress waits for.
+
+The sources are asked in the order of what they prove: the state of a process, flight records,
+stacks, the phases that ranks report, NCCL's RAS, the load of the GPUs, and the ranks' steps.
+
+A machine is blamed only on evidence against the machine. That the others wait for a rank is none
+where its stack shows work of its own, nor where it is rank 0, which saves, evaluates and logs for
+the whole job.
+"""
+
+from collections.abc import Callable, Collection, Mapping, Sequence
+from dataclasses import dataclass, field
+
+from detectors.core.collective_waits import Head
+from detectors.core.rank_positions import ENOUGH, WAITING, RankPositions, name_ranks
+from detectors.core.state import ClusterState, JobState
+from outrider.incidents import Evidence, confirmation
+from outrider.signals import Subject
+
+#: At most this part of a job's ranks waits for data while the others wait for them; where more do,
+#: the job is loading.
+LOADING_PART = 0.25
+#: States of a rank's process in the kernel that explain why it does nothing, and their culprit.
+STUCK_STATES = {
+    "process_stopped": ("is stopped (SIGSTOP or a debugger)", "app"),
+    "process_disk": ("is blocked in the kernel", "storage"),
+}
+#: Ranks finish a step, and report what they do next, within this time of each other.
+SAME_STEP_SECONDS = 1.0
+
+#: (nodes, since, now) -> the one GPU among them that idles while the others spin in a collective,
+#: by readings since that time, and in words; or None.
+OddGpu = Callable[[Collection[str], float, float], tuple[Subject, str] | None]
+
+
+@dataclass(slots=True)
+class Charge:
+    """What a hung job is suspected of. `is_certain`: a second layer shows that it cannot go on."""
+
+    subject: Subject
+    text: str
+    pieces: list[Evidence] = field(default_factory=list)
+    fault: str = "job.hang"
+    culprit: str | None = None
+    code: str = "still"
+    ranks: Sequence[int] = ()
+    is_certain: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class Culprits:
+    """All that is known of one job that stands.
+
+    Attributes:
+        stuck: rank -> state of its process, a key of `STUCK_STATES`.
+        odd_gpu: see `OddGpu`.
+    """
+
+    cluster: ClusterState
+    state: JobState
+    positions: RankPositions
+    stuck: Mapping[int, str]
+    odd_gpu: tuple[Subject, str] | None
+    now: float
+
+    def charge(self, phase: str, text: str, *, has_records: bool) -> Charge:
+        """Return the charge that begins with `text`. `has_records`: no more are on their way."""
+        state, positions = self.state, self.positions
+        charge = Charge(Subject(job=state.name), text)
+        head = positions.head(state.groups, state.size) if has_records else None
+        odd, loading = positions.odd_ranks(state.size), self._loading_ranks()
+        if head is not None and head.missing and odd:
+            head = head if tuple(odd) == head.ranks else None  # a record may be lost
+        if len(self.stuck) == 1 and (head is None or head.ranks == tuple(self.stuck)):
+            [(rank, process)] = self.stuck.items()
+            self._name(charge, [rank], process, f"rank {rank} {STUCK_STATES[process][0]}")
+            charge.culprit = STUCK_STATES[process][1]
+        elif head is not None:
+            self._blame_head(charge, head)
+        elif odd:
+            self._name(charge, odd, "odd_stack", f"the others wait for {name_ranks(odd)}")
+            charge.culprit = self._host_culprit(odd, None)
+        elif loading:
+            self._name(charge, loading, "in_data")
+        else:
+            self._blame_by_signs(charge, phase)
+        in_data = {*loading, *positions.ranks_in("data")}
+        if charge.ranks and in_data >= set(charge.ranks) and not charge.is_certain:
+            self._blame_loader(charge)
+        if places := positions.places(charge.ranks):
+            charge.text += "; stacks: " + "; ".join(place for _, place in places)
+        for rank, place in places:
+            self._add_piece(charge, "stacks", rank, place)
+        return charge
+
+    def _name(self, charge: Charge, ranks: Sequence[int], code: str, text: str = "") -> None:
+        """Make ranks the subject: the one rank, or the first one with the node that they share."""
+        charge.ranks, charge.code = ranks, code
+        charge.text += f"; {text}" if text else ""
+        if len(ranks) == 1:
+            charge.subject = self.cluster.rank_subject(self.state, ranks[0])
+        elif ranks:
+            nodes = {self.state.slots[rank][0] for rank in ranks}
+            charge.subject |= Subject(node=nodes.pop() if len(nodes) == 1 else None, rank=ranks[0])
+
+    def _add_piece(self, charge: Charge, kind: str, rank: int | None, text: str) -> None:
+        subject = Subject(job=self.state.name, rank=rank)
+        charge.pieces.append(confirmation(self.now, kind, subject, text))
+
+    def _blame_head(self, charge: Charge, head: Head) -> None:
+        """Name the ranks that are missing by the records of the ranks' collectives."""
+        state = self.state
+        ranks = [rank for rank in head.ranks if 0 <= rank < state.size]
+        self._add_piece(charge, "flight_record", ranks[0] if ranks else None, head.text)
+        self._name(charge, ranks, "head_found", f"{len(head.waiting)} ranks wait: {head.text}")
+        charge.is_certain = (head.stuck or head.desync) and self.positions.is_still(head)
+        accusers = {state.slots[rank][0] for rank in head.waiting if 0 <= rank < state.size}
+        if head.desync:
+            charge.fault = "job.desync"
+            charge.culprit = "app"
+        elif len(accusers) == 1 and charge.subject.node not in accusers:
+            charge.text += f"; only {min(accusers)} says so, so no node is taken out of service"
+        elif charge.subject.node is None:
+            return
+        elif head.stuck:
+            charge.culprit = "gpu" if len(ranks) == 1 else "node"
+        else:
+            charge.culprit = self._host_culprit(ranks, "node")
+
+    def _host_culprit(self, ranks: Sequence[int], otherwise: str | None) -> str | None:
+        """Return the culprit of hosts that others wait for; `otherwise` if no stack explains it."""
+        activities = {self.positions.activity(rank) for rank in ranks} - {None, "silent", *WAITING}
+        if activities:
+            return "storage" if activities == {"storage"} else "app"
+        return None if 0 in ranks else otherwise
+
+    def _blame_by_signs(self, charge: Charge, phase: str) -> None:
+        """Name the reason of a hang that neither records nor stacks explain."""
+        state, positions = self.state, self.positions
+        last = positions.last_process()
+        if last is not None and last.rank is not None and not positions.is_waiting(last.rank):
+            self._name(charge, [last.rank], "behind", f"rank {last.rank} is behind ({last.text})")
+            self._add_piece(charge, "collective_timeout", last.rank, last.text)
+        elif positions.is_moving():
+            charge.text += "; its collectives go on, so it may be evaluating or saving"
+        elif self.odd_gpu is not None:
+            self._blame_gpu(charge, *self.odd_gpu)
+        elif (late := _laggard(state)) is not None:
+            text = f"rank {late} alone has not finished step {state.step}"
+            self._name(charge, [late], "laggard", text)
+        elif phase == "checkpoint":
+            charge.culprit = "storage"
+            charge.code = "in_save"
+        elif phase == "data" and is_loading(state):
+            charge.fault, charge.culprit, charge.code = "job.dataloader_stall", "data", "in_data"
+        elif len(loading := positions.ranks_in("data")) > LOADING_PART * state.size:
+            charge.fault, charge.culprit, charge.code = "job.dataloader_stall", "data", "in_data"
+            charge.text += f"; {name_ranks(loading)} wait for data"
+        elif positions.lacks_timing():
+            charge.text += (
+                "; all hosts have queued what their devices wait in: with "
+                "TORCH_NCCL_ENABLE_TIMING=1 the records would show which device has not started it"
+            )
+        elif last is not None:
+            charge.text += f"; {last.text}"
+
+    def _blame_gpu(self, charge: Charge, gpu: Subject, text: str) -> None:
+        """Name a GPU that idles while the others spin, as it also does beside a busy host."""
+        charge.subject, charge.code = gpu, "odd_one"
+        charge.text += f"; rank {gpu.rank} is {text}"
+        charge.pieces.append(confirmation(self.now, "gpu_state", gpu, text))
+        charge.culprit = self._host_culprit([] if gpu.rank is None else [gpu.rank], "gpu")
+        charge.is_certain = charge.culprit == "gpu"
+
+    def _blame_loader(self, charge: Charge) -> None:
+        charge.fault, charge.culprit = "job.dataloader_stall", "data"
+        ranks = charge.ranks
+        names = ", ".join(map(str, ranks[:4])) + (" .." if len(ranks) > 4 else "")
+        self._add_piece(charge, "phase", None, f"in the data loader: rank {names}, and no other")
+        charge.text += f"; rank {names} waits for data, the others wait for it"
+
+    def _loading_ranks(self) -> list[int]:
+        """Return the ranks that are in their data loaders while most have gone on.
+
+        Empty if a good part of the job loads.
+        """
+        ranks = _in_data(self.state)
+        if ranks:
+            return ranks if len(ranks) <= LOADING_PART * self.state.size else []
+        # A script loads its data between two steps, without any call that says so. But it also
+        # waits for its device there, and rank 0 logs and saves.
+        positions = self.positions
+        return [
+            rank
+            for rank in _between_steps(self.state)
+            if rank and positions.activity(rank) is None and not positions.is_waiting(rank)
+        ]
+
+
+def _between_steps(state: JobState) -> list[int]:
+    """Return the few ranks that are between two steps while most wait for them inside one."""
+    outside = sorted(rank for rank, step in state.stalled.items() if step is None)
+    inside = len(state.stalled) - len(outside)
+    few = len(outside) <= max(1, LOADING_PART * state.size)
+    return outside if few and inside >= ENOUGH * state.size else []
+
+
+def _laggard(state: JobState) -> int | None:
+    """Return the one rank that has not reported the step that almost all others finished."""
+    late = [rank for rank, step in enumerate(state.rank_step) if 0 <= step < state.step]
+    finished = state.rank_step.count(state.step)
+    alone = len(late) == 1 and state.size >= 3 and finished >= ENOUGH * state.size
+    return late[0] if alone else None
+
+
+def is_loading(state: JobState) -> bool:
+    """Return whether the job as a whole waits for data.
+
+    It reported so as one, or a good part of its ranks did.
+    """
+    return not state.rank_phase or len(_in_data(state)) > LOADING_PART * state.size
+
+
+def _in_data(state: JobState) -> list[int]:
+    """Return the ranks that have reported to wait for data since the job's last step."""
+    since = state.step_t - SAME_STEP_SECONDS
+    return sorted(
+        rank
+        for rank, phase in state.rank_phase.items()
+        if phase == "data" and rank >= 0 and state.rank_phase_t[rank] >= since
+    )

@@ -1,0 +1,52 @@
+"""Group the stacks of running ranks by the place where they stand."""
+
+import re
+from collections import defaultdict
+from collections.abc import Iterable, Mapping
+from typing import Final
+
+from outrider.parsers.stack_activity import thread_activity
+from outrider.parsers.stacks import Frame, Thread, read_frames
+from outrider.signals import StackPlace
+
+#: Frames of the user's own code that are shown below the innermost frame.
+OWN_FRAMES: Final = 2
+FRAME_CHARS_MAX: Final = 120
+_LIBRARY: Final = re.compile(r"/torch/|/outrider/(?:sdk|launcher)/|-packages/|/lib/python3|^<")
+#: DDP's all-reduce is awaited within the backward pass.
+_BACKWARD: Final = re.compile(r"/torch/autograd/")
+
+
+def group_by_place(stacks: Mapping[int, Iterable[str]]) -> list[StackPlace]:
+    """Return the places of ranks.
+
+    Args:
+        stacks: rank -> the lines of its training thread in faulthandler's form; none: no answer.
+    """
+    ranks: dict[tuple[str, tuple[str, ...]], list[int]] = defaultdict(list)
+    for rank, lines in sorted(stacks.items()):
+        frames = read_frames(lines)
+        ranks[_activity([frame for frame, _ in frames]), _shown(frames)].append(rank)
+    return [
+        StackPlace(ranks=tuple(mine), activity=activity, frames=shown)
+        for (activity, shown), mine in ranks.items()
+    ]
+
+
+def _activity(frames: list[Frame]) -> str:
+    if not frames:
+        return "silent"
+    if _BACKWARD.search(frames[0].file):
+        return "backward"
+    activity, frame = thread_activity(Thread("", frozenset(), frames))
+    if activity == "collective" and frame != frames[0] and not _LIBRARY.search(frames[0].file):
+        return "compute"  # the model's own code, which a pipeline has called
+    return activity
+
+
+def _shown(frames: list[tuple[Frame, int]]) -> tuple[str, ...]:
+    own = [one for one in frames[1:] if not _LIBRARY.search(one[0].file)]
+    return tuple(
+        f"{frame.function} ({'/'.join(frame.file.split('/')[-2:])}:{line})"[:FRAME_CHARS_MAX]
+        for frame, line in (*frames[:1], *own[:OWN_FRAMES])
+    )

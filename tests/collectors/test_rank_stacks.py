@@ -1,0 +1,91 @@
+"""The agent takes the stacks of real ranks, also of one that cannot run Python."""
+
+import os
+import signal
+import subprocess
+import sys
+from collections.abc import Callable
+
+import pytest
+from agent_site import Site
+from support.fake_witness import AgentClient
+
+from outrider.sdk.stack_reporter import format_stack
+
+RANK = """
+import ctypes, os, sys, threading, time
+from outrider.sdk.side_thread import AgentConnection
+
+rank = int(sys.argv[2])
+hello = {"hello": "rank", "job": "j1", "slot": rank, "rank": rank, "world": 4, "copy_bytes": 0}
+agent = AgentConnection(
+    sys.argv[1], hello=lambda: hello, reconnect_seconds=0.05, on_files=lambda files: None
+)
+while "SigCgt:" not in (status := open("/proc/self/status").read()) or not (
+    int(status.split("SigCgt:")[1].split()[0], 16) >> 22 & 1  # SIGURG: the reporter is connected
+):
+    agent.poll(time.monotonic())
+    time.sleep(0.01)
+
+def keeps_the_lock():
+    libc = ctypes.PyDLL(None)
+    libc.write(1, b"\\n", 1); libc.read(0, ctypes.create_string_buffer(1), 1)
+
+def waits():
+    os.write(1, b"\\n"); os.read(0, 1)
+
+(keeps_the_lock if rank == 2 else waits)()
+"""
+
+
+@pytest.mark.real
+def test_a_node_sends_each_place_once(make_site: Callable[..., Site], tmp_path) -> None:
+    site = make_site()
+    site.start()
+    (script := tmp_path / "rank.py").write_text(RANK)
+    ranks = [
+        subprocess.Popen(
+            [sys.executable, script, site.socket, str(rank)],
+            stdin=subprocess.PIPE,
+            stdout=subprocess.PIPE,
+        )
+        for rank in range(4)
+    ]
+    try:
+        assert [rank.stdout.readline() for rank in ranks] == [b"\n"] * 4
+        os.kill(ranks[3].pid, signal.SIGSTOP)
+        site.witnesses[0].order(number=1, id="a", order="copy", job="j1", stalled=True)
+        places = site.witnesses[0].first("stacks").data["places"]
+    finally:
+        for rank in ranks:
+            rank.kill()
+            rank.communicate()
+    functions = {
+        tuple(one["ranks"]): [frame.split()[0] for frame in one["frames"]] for one in places
+    }
+    assert functions == {
+        (0, 1): ["read", "waits", "<module>"],
+        (2,): ["keeps_the_lock", "<module>"],
+        (3,): [],
+    }
+
+
+@pytest.mark.real
+def test_the_uuid_of_a_hello_reaches_the_witness(make_site: Callable[..., Site]) -> None:
+    site = make_site()
+    site.start()
+    client = AgentClient(site.socket)
+    hello = {"hello": "rank", "job": "j1", "slot": 1, "rank": 1, "world": 2, "gpu_uuid": "GPU-a"}
+    assert client.request(hello)["ok"]
+    assert site.witnesses[0].first("rank_gpus", job="j1").data["uuids"] == [[1, "GPU-a"]]
+    client.close()
+
+
+def test_the_function_being_called_is_the_innermost_frame() -> None:
+    class Loss:
+        def item(self) -> str:
+            return format_stack(sys._getframe(1)).splitlines()[0]
+
+    figures = {"loss": Loss()}
+    innermost = str(figures["LOSS".lower()].item())
+    assert innermost.endswith(" in item")

@@ -1,0 +1,203 @@
+"""A stalled job is asked where its ranks are; who is named, and what is done to its node."""
+
+import random
+
+import msgspec
+import pytest
+from core_cluster import Cluster, small_fleet
+from stalled_cluster import Stall, in_step, play
+
+from collectors.flight import summarize
+from detectors.core.rank_positions import name_ranks
+from drills.simulate.hangs import Layout
+from drills.simulate.stalled_jobs import StalledJob
+from outrider.parsers.flight import make_dump
+from outrider.signals import CollectiveErrorPayload, Signal
+
+LAYOUTS = {"ddp": Layout(1, 1, 4), "fsdp2": Layout(2, 1, 2), "pipeline": Layout(1, 4, 1, 6)}
+
+
+def stall(style: str, victim: int, at: str, kind: str = "", **fields) -> Stall:
+    job = StalledJob(style, LAYOUTS[style], range(1), 1000)
+    stop = in_step(job, victim, lambda one: one.place == at and not one.group)[-1]
+    return Stall(kind, job, victim, stop, gpus=1, **fields)
+
+
+def standing(**fleet) -> Cluster:
+    cluster = Cluster(small_fleet(**fleet))
+    cluster.run(5)
+    cluster.stepping = False
+    return cluster
+
+
+def actions(cluster: Cluster) -> set[str]:
+    return {one.action for one in cluster.actions()}
+
+
+def send_counts(cluster: Cluster, counts, name: str = "all_reduce", size: int = 4) -> None:
+    """Send dumps without timing. `counts`: operations that each rank has enqueued and completed."""
+    for rank, (enqueued, completed) in enumerate(counts):
+        status = {"last_enqueued_collective": enqueued, "last_completed_collective": completed}
+        entry = {
+            "pg_id": 0,
+            "is_p2p": name == "coalesced",
+            "seq_id": enqueued,
+            "profiling_name": f"nccl:{name}",
+            "state": "completed" if enqueued == completed else "scheduled",
+        }
+        config = {"0": {"ranks": list(range(size))}}
+        raw = {"pg_config": config, "pg_status": {"0": status}, "entries": [entry]}
+        data = msgspec.to_builtins(summarize(make_dump(raw)))
+        cluster.signal("flight_record", job="j1", rank=rank, data=data)
+
+
+def test_all_witnesses_ask_twice_before_the_report_and_then_ever_less_often() -> None:
+    cluster = standing()
+    cluster.run(16)
+    assert cluster.copies() == []
+    cluster.run(12)
+    assert len({one.decision_id for one in cluster.copies()}) == 2 and not cluster.confirmed()
+    cluster.run(200)
+    assert len({one.decision_id for one in cluster.copies()}) == 5
+    assert all(one.stalled for one in cluster.copies())
+
+
+@pytest.mark.parametrize("style", LAYOUTS)
+@pytest.mark.parametrize("has_lock", [False, True])
+def test_a_host_that_stops_is_named_with_its_stack(style: str, has_lock: bool) -> None:
+    outcome = play(
+        stall(style, 2, "backward", place="loop", has_lock=has_lock), random.Random(1), lost=0
+    )
+    assert (outcome.fault, outcome.rank, outcome.quarantined) == ("job.hang", 2, set())
+    assert (
+        "stacks: rank 2: forward (job/model.py:17) < main (job/train.py:14)" in outcome.explanation
+    )
+    assert not outcome.restarted_early
+
+
+@pytest.mark.parametrize("style", LAYOUTS)
+def test_a_rank_in_its_loader_is_a_loader_stall(style: str) -> None:
+    outcome = play(stall(style, 0, "load"), random.Random(1), lost=0, seconds=35)
+    assert (outcome.fault, outcome.rank) == ("job.dataloader_stall", 0)
+
+
+@pytest.mark.parametrize("style", LAYOUTS)
+@pytest.mark.parametrize("timing", [False, True])
+def test_a_device_in_a_kernel_is_named_only_with_timing(style: str, timing: bool) -> None:
+    stuck = stall(style, 1, "forward", device="stuck")
+    outcome = play(stuck, random.Random(1), timing=timing, lost=0, seconds=45)
+    assert (outcome.rank, outcome.quarantined) == ((1, {"n2"}) if timing else (None, set()))
+    assert ("TORCH_NCCL_ENABLE_TIMING" in outcome.explanation) is not timing
+
+
+@pytest.mark.parametrize("stacks", [True, False])
+@pytest.mark.parametrize("place", ["save", "evaluate"])
+def test_rank_zero_that_works_alone_is_no_faulty_node(stacks: bool, place: str) -> None:
+    """Its GPU idles and it has not joined. Even past the job's limit its node stays."""
+    outcome = play(stall("ddp", 0, "load", place=place), random.Random(1), stacks=stacks, lost=0)
+    assert outcome.fault == "job.hang"
+    assert not outcome.restarted_early and not outcome.quarantined
+
+
+def test_a_device_that_alone_has_not_completed_is_taken_out_after_the_second_look() -> None:
+    cluster = standing()
+    cluster.run(31)
+    counts = [(510, 500), (510, 500), (510, 499), (510, 500)]
+    send_counts(cluster, counts)
+    cluster.run(5)
+    assert cluster.changes()[-1].subject.rank == 2 and "restart" not in actions(cluster)
+    send_counts(cluster, counts)
+    cluster.run(10)
+    assert [one.target.node for one in cluster.actions() if one.action == "quarantine"] == ["n3"]
+
+
+def test_records_that_move_show_a_job_that_works() -> None:
+    cluster = standing()
+    for base in (500, 900):
+        cluster.run(10)
+        send_counts(cluster, [(base + 9, base + ahead) for ahead in (4, 0, 7, 5)])
+    cluster.run(20)
+    (change,) = cluster.changes("confirmed")
+    assert change.subject.rank is None and "collectives go on" in change.explanation
+    assert "restart" not in actions(cluster)
+
+
+@pytest.mark.parametrize("is_old_agent", [False, True])
+@pytest.mark.parametrize(
+    ("counts", "rank"),
+    [
+        ([(101, 100), (203, 201), (199, 199), (99, 98)], 2),
+        ([(100, 100), (201, 200), (201, 200), (101, 100)], 0),
+    ],
+)
+def test_numbers_of_sends_and_receives_are_not_compared(
+    counts, rank: int, is_old_agent: bool
+) -> None:
+    cluster = standing()
+    cluster.run(25)
+    for one, (enqueued, completed) in enumerate(counts if is_old_agent else ()):
+        group = {"enqueued": enqueued, "started": -1, "completed": completed, "size": 4}
+        cluster.signal("flight_record", job="j1", rank=one, data={"1": group})
+    send_counts(cluster, () if is_old_agent else counts, "coalesced")
+    cluster.run(15)
+    assert cluster.changes("confirmed")[0].subject.rank == rank
+    assert actions(cluster).isdisjoint({"quarantine", "restart"})
+
+
+@pytest.mark.parametrize(("outside", "activity"), [(0, None), (1, "gpu")])
+def test_a_host_that_waits_for_its_device_between_steps_is_not_loading(outside, activity) -> None:
+    cluster = standing()
+    cluster.run(3)
+    for rank in range(4):
+        data = {"situation": "stalled", "open_step": None if rank == outside else cluster.step}
+        cluster.signal("phase", job="j1", value="train", rank=rank, data=data)
+    if activity:
+        places = [{"ranks": [outside], "activity": activity}]
+        cluster.signal("stacks", node=f"n{outside + 1}", job="j1", data={"places": places})
+    cluster.run(30)
+    assert [(one.fault, one.subject.rank) for one in cluster.changes("confirmed")] == [
+        ("job.hang", None)
+    ]
+
+
+@pytest.mark.parametrize(("node", "fault"), [(None, "job.dataloader_stall"), ("n5", "job.hang")])
+def test_all_ranks_in_their_loaders_if_their_own_nodes_say_so(node: str | None, fault: str) -> None:
+    cluster = standing()
+    cluster.run(20)
+    for rank in range(4):
+        places = [{"ranks": [rank], "activity": "data", "frames": ["get (queues.py:1)"]}]
+        cluster.signal("stacks", node=node or f"n{rank + 1}", job="j1", data={"places": places})
+    cluster.run(12)
+    assert cluster.confirmed() == [fault]
+
+
+@pytest.mark.parametrize(
+    ("fields", "rank"),
+    [
+        ({"data": {"peer": "192.168.7.2", "peer_rank": 5}}, 5),
+        ({"data": {"peer": "10.0.0.3", "peer_gpu": 1}}, 5),
+        ({"rank": 1, "data": {}}, None),  # an older agent: the rank within a communicator
+    ],
+)
+def test_a_process_that_ras_finds_behind_is_named_and_no_more(
+    fields: dict, rank: int | None
+) -> None:
+    cluster = standing(gpus=2)
+    cluster.run(25)
+    data = fields["data"] | {"by": "ras", "group": "0xa", "last_enqueued": 7}
+    cluster.signal("collective_timeout", job="j1", **fields | {"data": data})
+    cluster.run(20)
+    assert cluster.changes("confirmed")[0].subject.rank == rank
+    assert "restart" not in actions(cluster)
+
+
+@pytest.mark.parametrize(("ranks_of", "node"), [("job", "n2"), (None, None)])
+def test_a_rank_within_a_communicator_names_no_node(ranks_of: str | None, node: str | None) -> None:
+    payload = CollectiveErrorPayload(peer="192.168.7.2", peer_rank=1, by="ras", ranks_of=ranks_of)
+    signal = Signal(t=0, kind="collective_error", job="j1")
+    assert Cluster().engines["w1"].cluster.failed_peer(signal, payload) == node
+
+
+def test_many_ranks_are_named_in_a_few_words() -> None:
+    assert name_ranks(set(range(10_000)) - {77}) == "9999 ranks (0-76, 78-9999)"
+    assert name_ranks(range(0, 10_000, 2)) == "5000 ranks (0, 2, 4, 6, ..)"
