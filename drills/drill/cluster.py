@@ -12,18 +12,20 @@ import aiohttp
 import msgspec
 
 from detectors.witness.ledger.protocol import StoredIncident
+from drills.accelerator import DEVICE_TYPE
 from drills.cluster.network import Relay
 from drills.drill.nodes import DrillNode
 from drills.drill.processes import JOB_UP_SECONDS, OUTRIDER, DrillError, end, start, until
 from drills.drill.records import StartLog
 from drills.drill.scheduler import DrillScheduler, LocalScheduler, SchedulerEvent
-from drills.drill.site import WITNESSES, WORLD, Site
+from drills.drill.site import WITNESSES, Site
 from drills.job.control import StartedRank
+from drills.job.options import JobOptions
 
 #: Steps of the job, and the shortest time of one: light enough for two cores, long enough to
 #: recover.
 STEPS = 220
-#: Of a model that is split: its steps take three times as long on two cores.
+#: Of a model that is split, or on the simulated device: its steps take several times as long.
 SPLIT_STEPS = 90
 PACE_SECONDS = 0.1
 
@@ -32,7 +34,7 @@ class DrillCluster:
     """All processes of one run. Use `async with`; none outlives it.
 
     Attributes:
-        parallel: how the job's model is split (`drills.job.parallel`).
+        job: what is trained, and on which device.
         steps: of the whole job.
         relays: witness -> relay of the heartbeats of `relayed_node`.
         frozen: pids that a fault froze; `frozen_service`: those that are not ranks.
@@ -45,14 +47,14 @@ class DrillCluster:
         seed: int,
         relayed_node: str | None = None,
         *,
-        parallel: str = "ddp",
+        job: JobOptions | None = None,
         scheduler: type[DrillScheduler] = LocalScheduler,
     ) -> None:
         self.site = site
         self.seed = seed
         self.relayed_node = relayed_node
-        self.parallel = parallel
-        self.steps = STEPS if parallel == "ddp" else SPLIT_STEPS
+        self.job = job = job or JobOptions()
+        self.steps = STEPS if job.parallel == "ddp" and job.device != DEVICE_TYPE else SPLIT_STEPS
         self.relays: dict[str, Relay] = {}
         self.nodes = {name: DrillNode(site, name) for name in site.nodes}
         self.frozen: list[int] = []
@@ -140,7 +142,7 @@ class DrillCluster:
             "DRILL_OUT": str(self.site.records()),
             "DRILL_BATCH": "2",
             "DRILL_PACE": str(PACE_SECONDS),
-            "DRILL_PARALLEL": self.parallel,
+            **self.job.environment(),
         }
 
     async def submit(self) -> None:
@@ -168,7 +170,7 @@ class DrillCluster:
 
     def has_started_after(self, attempt: int) -> bool:
         """Return whether all ranks of a later attempt have started."""
-        return self.attempt > attempt and len(self.ranks) == WORLD
+        return self.attempt > attempt and len(self.ranks) == self.site.world
 
     def rank_pid(self, rank: int) -> int:
         """Return a rank's pid; raises DrillError if it does not run."""

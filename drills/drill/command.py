@@ -42,14 +42,16 @@ from drills.drill.report import (
 )
 from drills.drill.scheduler import SchedulerEvent
 from drills.drill.single_faults import (
-    EXPECTATIONS,
     FAULT_STEP,
     HUNG_AFTER_SECONDS,
     Expectation,
+    expectation,
     resume_frozen_node,
+    victim_node,
     wait_for_step,
 )
 from drills.drill.site import JOB, NODES, WORLD, Site
+from drills.job.options import DEVICES, READS, JobOptions
 from outrider.errors import InputError, OutriderError
 
 NAMES = ("kill", "node", "freeze", "agent", "jitter")
@@ -72,7 +74,8 @@ class DrillSettings:
     network: Namespaces | Loopback
     seed: int
     strict: bool
-    parallel: str
+    job: JobOptions
+    world: int
     log: Log
 
 
@@ -129,6 +132,19 @@ class DrillSettings:
     help="How the model is split over the job's four ranks.",
 )
 @click.option(
+    "--device",
+    default="cpu",
+    show_default=True,
+    type=click.Choice(DEVICES[:2]),
+    help="What the job trains on. simulated: an accelerator that runs behind the host.",
+)
+@click.option(
+    "--read",
+    type=click.Choice(READS),
+    help="When the script reads its loss: before or after the optimizer, on rank 0 alone, or "
+    "never.  [default: before on the CPU, else after]",
+)
+@click.option(
     "--strict", is_flag=True, help="Fail above the expected times, not above three times as much."
 )
 @click.option(
@@ -154,6 +170,8 @@ def drill(
     repeat: int,
     seed: int,
     parallel: str,
+    device: str,
+    read: str | None,
     strict: bool,
     network: str,
     out: str | None,
@@ -173,6 +191,8 @@ def drill(
     for key, given in of_campaign.items():
         if given and campaign is None:
             raise InputError("needs --campaign", key=key)
+    read = read or ("before" if device == "cpu" else "after")
+    job = JobOptions(parallel=parallel, device=device, read=read)
     chosen = _choose_faults(faults) if campaign is None else []
     try:
         import torch  # noqa: F401 - one clear error here instead of four failed ranks
@@ -194,13 +214,14 @@ def drill(
                 hang_seconds=hang_limit or HANG_SECONDS,
                 slurm=scheduler == "slurm",
                 picture=picture,
+                job=job,
             ),
             network,
             as_json,
         )
     try:
         results, about = asyncio.run(
-            _run_drill(chosen, repeat, seed, parallel, strict, network, folder, as_json)
+            _run_drill(chosen, repeat, seed, job, strict, network, folder, as_json)
         )
     except (KeyboardInterrupt, asyncio.CancelledError):
         click.echo("outrider: interrupted; everything that was started has ended", err=True)
@@ -208,7 +229,7 @@ def drill(
     page = write_report(folder, results, about)
     if not as_json:
         _table(results)
-        click.echo(f"\nReport: {page}")
+        click.echo(f"\nTrained on {job.describe_device()}. Report: {page}")
     return 0 if all(result.ok for result in results) else 1
 
 
@@ -286,7 +307,7 @@ async def _run_drill(
     chosen: list[str],
     repeat: int,
     seed: int,
-    parallel: str,
+    job: JobOptions,
     strict: bool,
     network: str,
     folder: Path,
@@ -308,7 +329,8 @@ async def _run_drill(
             network=net,
             seed=seed,
             strict=strict,
-            parallel=parallel,
+            job=job,
+            world=WORLD,
             log=log,
         )
         log("a run without faults, for comparison")
@@ -324,7 +346,9 @@ async def _run_drill(
         "seed": seed,
         "repeat": repeat,
         "strict": strict,
-        "parallel": parallel,
+        "parallel": job.parallel,
+        "device": job.describe_device(),
+        "read": job.read,
         "took_s": round(time.monotonic() - begin, 1),
     }
     return results, about | {"undisturbed_median_step_ms": round(baseline.median_step_s() * 1e3, 1)}
@@ -405,11 +429,11 @@ async def run_baseline(settings: DrillSettings) -> tuple[RunRecords, list[str]]:
         DrillError: the job does not run.
     """
     site = _site(settings, "undisturbed")
-    async with DrillCluster(site, settings.seed, parallel=settings.parallel) as cluster:
+    async with DrillCluster(site, settings.seed, job=settings.job) as cluster:
         await cluster.submit()
         await _wait_for_end(cluster, settings.log, "undisturbed")
         incidents = [one.view() for one in await cluster.incidents()]
-    run = read_run(site.records(), WORLD)
+    run = read_run(site.records(), site.world)
     wrong = [
         one
         for one in incidents
@@ -422,16 +446,14 @@ async def run_fault(
     settings: DrillSettings, name: str, repeat: int, baseline: RunRecords
 ) -> DrillResult:
     """Run one fault once; a drill that cannot go on is a failed result with the reason."""
-    expected = EXPECTATIONS[name]
+    expected = expectation(name, settings.job.device)
     result = DrillResult(fault=name, description=expected.description)
     rng = random.Random(f"{settings.seed}/{name}/{repeat}")  # noqa: S311 - seeded so that a run can be repeated
     site = _site(settings, f"{name}-{repeat}" if repeat else name)
     events: list[SchedulerEvent] = []
     try:
-        uses_relay = rng.choice(NODES[:WORLD]) if expected.uses_relay else None
-        async with DrillCluster(
-            site, settings.seed, uses_relay, parallel=settings.parallel
-        ) as cluster:
+        uses_relay = victim_node(site, rng) if expected.uses_relay else None
+        async with DrillCluster(site, settings.seed, uses_relay, job=settings.job) as cluster:
             try:
                 observations = await _play(cluster, expected, rng, settings)
             finally:
@@ -439,7 +461,7 @@ async def run_fault(
         return measure(
             result,
             expected,
-            read_run(site.records(), WORLD),
+            read_run(site.records(), site.world),
             baseline,
             observations,
             settings.strict,
@@ -451,7 +473,8 @@ async def run_fault(
 
 
 def _site(settings: DrillSettings, name: str) -> Site:
-    site = Site(settings.folder / name, settings.network, HUNG_AFTER_SECONDS)
+    nodes = NODES[: settings.world + 1]
+    site = Site(settings.folder / name, settings.network, HUNG_AFTER_SECONDS, nodes, settings.world)
     site.prepare()
     return site
 
@@ -503,7 +526,8 @@ async def _wait_for_end(cluster: DrillCluster, log: Log, name: str) -> None:
 
 
 def _progress(cluster: DrillCluster) -> str:
-    return f"step {max(newest_step(cluster.site.records(), WORLD), 0)} of {cluster.steps}"
+    step = newest_step(cluster.site.records(), cluster.site.world)
+    return f"step {max(step, 0)} of {cluster.steps}"
 
 
 async def _wait_for_incident(cluster: DrillCluster, expected: Expectation) -> None:

@@ -20,7 +20,7 @@ from alerts.webhook_schema import Data, Message, read_message
 from drills.drill.nodes import DrillNode, send_signal
 from drills.drill.processes import OUTRIDER, until
 from drills.drill.records import StartLog
-from drills.drill.site import JOB, WORLD, Site
+from drills.drill.site import JOB, Site
 from drills.job import MODULES, SPLIT_MODULES
 from drills.job.control import STARTS_IN_SUBMISSION
 
@@ -121,7 +121,7 @@ class DrillScheduler(abc.ABC):
         modules = (*MODULES, *SPLIT_MODULES) if is_split else MODULES
         return [
             *(*OUTRIDER, "run"),
-            f"--nnodes={WORLD}",
+            f"--nnodes={self.site.world}",
             f"--preload={','.join(modules)}",
             f"--log-dir={self.site.folder / 'logs'}",
             f"--status-file={self.site.status_file()}",
@@ -224,7 +224,7 @@ class LocalScheduler(DrillScheduler):
         self._first = ""
 
     def expected_spares(self) -> int:
-        return len(self.nodes) - WORLD
+        return len(self.nodes) - self.site.world
 
     async def _start_job(self) -> None:
         self._start = 0

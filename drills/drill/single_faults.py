@@ -8,7 +8,7 @@ import random
 import signal
 import time
 from collections.abc import Awaitable, Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Final
 
@@ -16,7 +16,7 @@ from drills.drill.cluster import PACE_SECONDS, DrillCluster
 from drills.drill.nodes import send_signal
 from drills.drill.processes import DrillError, until
 from drills.drill.records import newest_step
-from drills.drill.site import JOB, NODES, WITNESSES, WORLD
+from drills.drill.site import HARD_LIMIT_SECONDS, JOB, WITNESSES, Site
 from outrider.sdk.progress_page import CommandWriter, open_page
 
 #: The fault comes after this many steps and up to ten more; the detector needs a history of steps.
@@ -52,9 +52,9 @@ class Expectation:
     uses_relay: bool = False
 
 
-def victim_node(rng: random.Random) -> str:
+def victim_node(site: Site, rng: random.Random) -> str:
     """Choose a random node that runs a rank."""
-    return rng.choice(NODES[:WORLD])
+    return rng.choice(site.nodes[: site.world])
 
 
 async def _mid_step(rng: random.Random) -> None:
@@ -63,14 +63,14 @@ async def _mid_step(rng: random.Random) -> None:
 
 
 async def _kill(cluster: DrillCluster, rng: random.Random) -> float:
-    pid = cluster.rank_pid(NODES.index(victim_node(rng)))
+    pid = cluster.rank_pid(cluster.site.nodes.index(victim_node(cluster.site, rng)))
     await _mid_step(rng)
     os.kill(pid, signal.SIGKILL)
     return time.monotonic()
 
 
 async def _node(cluster: DrillCluster, rng: random.Random) -> float:
-    node = victim_node(rng)
+    node = victim_node(cluster.site, rng)
     await _mid_step(rng)
     now = time.monotonic()
     cluster.nodes[node].lose()
@@ -78,7 +78,7 @@ async def _node(cluster: DrillCluster, rng: random.Random) -> float:
 
 
 async def _freeze(cluster: DrillCluster, rng: random.Random) -> float:
-    node = victim_node(rng)
+    node = victim_node(cluster.site, rng)
     cluster.frozen = cluster.nodes[node].pids()
     ranks = {one.pid for one in cluster.ranks}
     cluster.frozen_service = [pid for pid in cluster.frozen if pid not in ranks]
@@ -90,7 +90,7 @@ async def _freeze(cluster: DrillCluster, rng: random.Random) -> float:
 
 
 async def _agent(cluster: DrillCluster, rng: random.Random) -> float:
-    pid = cluster.nodes[victim_node(rng)].pid("agent")
+    pid = cluster.nodes[victim_node(cluster.site, rng)].pid("agent")
     os.kill(pid, signal.SIGKILL)
     return time.monotonic()
 
@@ -169,10 +169,18 @@ EXPECTATIONS: Final[dict[str, Expectation]] = {
 }
 
 
+def expectation(name: str, device: str) -> Expectation:
+    """Return what is expected of a fault in a job on this device."""
+    expected = EXPECTATIONS[name]
+    if name == "node" and device != "cpu":
+        return replace(expected, confirm_s=(0.0, HARD_LIMIT_SECONDS + 3.0))
+    return expected
+
+
 async def wait_for_step(cluster: DrillCluster, step: int, seconds: float = 60.0) -> None:
     """Wait until every rank has finished `step`; raises DrillError after `seconds`."""
     deadline = time.monotonic() + seconds
-    while newest_step(cluster.site.records(), WORLD) < step:
+    while newest_step(cluster.site.records(), cluster.site.world) < step:
         if time.monotonic() > deadline:
             raise DrillError(
                 f"the job did not reach step {step} within {seconds:g} s; see "

@@ -17,10 +17,12 @@ WITNESSES = ("w1", "w2", "w3")
 JOB = "drill"
 #: Nodes 0..3 hold slots 0..3, node 4 is the spare.
 NODES = ("n1", "n2", "n3", "n4", "n5")
-SPARE = NODES[-1]
 #: Folders in memory are named with this prefix, the drill's pid and a random part.
 PREFIX = "outrider-drill-"
 WORLD = 4
+#: `[detection] hard_limit_seconds`. NCCL raises nothing when a peer is gone, so without other
+#: evidence a lost node is confirmed only then.
+HARD_LIMIT_SECONDS = 35.0
 
 
 @dataclass
@@ -28,13 +30,14 @@ class Site:
     """The files and addresses of one run.
 
     `hung_after_seconds`: limit for hangs, shorter than Outrider's default of 60 s.
-    `nodes`: the first `WORLD` hold the job's slots, the others are spares.
+    `nodes`: the first `world` hold the job's slots, the others are spares.
     """
 
     folder: Path
     network: Namespaces | Loopback
     hung_after_seconds: float = 12.0
     nodes: tuple[str, ...] = NODES
+    world: int = WORLD
     ports: dict[str, int] = field(default_factory=dict)
     run_dir: Path = Path()
 
@@ -136,7 +139,7 @@ name = "drill"
 mode = "act"
 
 [fleet]
-spares = ["{SPARE}"]
+spares = ["{self.nodes[-1]}"]
 {nodes}
 {watch_settings(self.folder, members, own_credentials=True)}
 [agent]

@@ -4,7 +4,7 @@ import argparse
 import os
 import sys
 
-from drills.job.devices import DEVICES
+from drills.job.options import DEVICES
 from drills.job.train import main
 
 if __name__ == "__main__":

@@ -1,28 +1,39 @@
-"""The device that the drill's job trains on: the CPU, or the simulated accelerator."""
+"""The device that the drill's job trains on: the CPU, the simulated accelerator, or a GPU."""
 
+import os
+import queue
+import threading
 from collections.abc import Callable, Mapping
-from typing import Any, Final
+from typing import Any
 
 import torch
 
 from drills.accelerator import BACKEND_WITH_CPU, DEVICE_TYPE
+from drills.job.options import DEVICES
 from drills.job.parallel import ParallelModel
-
-DEVICES: Final = ("cpu", DEVICE_TYPE)
 
 
 def open_device(env: Mapping[str, str]) -> Any:
-    """Return this rank's device, named by `DRILL_DEVICE` and `LOCAL_RANK`, and make it current."""
+    """Return this rank's device, named by `DRILL_DEVICE` and `RANK`, and make it current.
+
+    The nodes of a drill share one machine, so `LOCAL_RANK` would give all ranks the same GPU.
+    """
     kind = env.get("DRILL_DEVICE", "cpu")
     if kind not in DEVICES:
-        raise SystemExit(f"DRILL_DEVICE is {' or '.join(DEVICES)}, not {kind!r}")
+        raise SystemExit(f"DRILL_DEVICE is one of {', '.join(DEVICES)}, not {kind!r}")
     if kind == "cpu":
         return torch.device(kind)
-    from drills.accelerator import backend
+    if kind == DEVICE_TYPE:
+        from drills.accelerator import backend
 
-    backend.install()
-    index = int(env.get("LOCAL_RANK", env["RANK"])) % torch.accelerator.device_count()
-    torch.accelerator.set_device_index(index)
+        backend.install()
+    # See `torch.use_deterministic_algorithms`.
+    os.environ.setdefault("CUBLAS_WORKSPACE_CONFIG", ":4096:8")
+    module = torch.get_device_module(kind)
+    if not module.is_available():
+        raise SystemExit(f"DRILL_DEVICE={kind}: torch finds no such device")
+    index = int(env["RANK"]) % module.device_count()
+    module.set_device(index)
     return torch.device(kind, index)
 
 
@@ -35,19 +46,60 @@ def simulated_backend(make_transport: Callable[..., Any]) -> str:
 
 
 def on_device(job: ParallelModel, device: Any) -> ParallelModel:
-    """Return a job that takes batches of the CPU, and draws the numbers that the CPU would draw.
+    """Return a job that takes batches of the CPU, without waiting for the device.
 
-    The device's generator goes on from the CPU's in each pass, and the CPU's from the device's
-    afterwards. Losses then equal those of a run on the CPU.
+    The simulated device's generator goes on from the CPU's in each pass, and the CPU's from the
+    device's afterwards. Losses then equal those of a run on the CPU.
     """
     if device.type == "cpu":
         return job
     module = torch.get_device_module(device)
 
-    def compute(inputs: torch.Tensor, targets: torch.Tensor) -> torch.Tensor:
+    def compute(*batch: torch.Tensor) -> torch.Tensor:
+        return job.compute_gradients(
+            *(one.pin_memory().to(device, non_blocking=True) for one in batch)
+        )
+
+    def compute_as_cpu(*batch: torch.Tensor) -> torch.Tensor:
         module.set_rng_state(torch.get_rng_state(), device)
-        loss = job.compute_gradients(inputs.to(device), targets.to(device))
+        loss = compute(*batch)
         torch.set_rng_state(module.get_rng_state(device))
         return loss
 
-    return job._replace(compute_gradients=compute)
+    is_simulated = device.type == DEVICE_TYPE
+    return job._replace(compute_gradients=compute_as_cpu if is_simulated else compute)
+
+
+class LateReader:
+    """Hands on single numbers when their device has computed them. Only its own thread waits."""
+
+    def __init__(self) -> None:
+        self._waiting: queue.SimpleQueue[Callable[[], None] | None] = queue.SimpleQueue()
+        self._thread = threading.Thread(target=self._run, name="drill-reader", daemon=True)
+        self._thread.start()
+
+    def read(self, tensors: list[Any], use: Callable[..., None]) -> None:
+        """Call `use` with the values of the tensors, in the order of these calls."""
+        device = tensors[0].device
+        on_host = [one.to("cpu", non_blocking=True) for one in tensors]
+        if device.type == "cpu":
+            use(*map(float, on_host))
+            return
+        module = torch.get_device_module(device)
+        copied = module.current_stream(device).record_event()
+
+        def finish() -> None:
+            with module.device(device):
+                copied.synchronize()
+            use(*map(float, on_host))
+
+        self._waiting.put(finish)
+
+    def close(self) -> None:
+        """Wait until all values were handed on."""
+        self._waiting.put(None)
+        self._thread.join()
+
+    def _run(self) -> None:
+        while (finish := self._waiting.get()) is not None:
+            finish()

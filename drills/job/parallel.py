@@ -79,18 +79,11 @@ def split(kind: ParallelKind, model: nn.Module) -> ParallelModel:
             return _pipeline(model, rank, world)
 
 
-def clip(module: nn.Module, limit: float) -> float:
-    """Clip the gradients of plain and sharded parameters together; return their norm."""
-    gradients = [one.grad for one in module.parameters() if one.grad is not None]
-    norm = math.sqrt(_sum_of_squares(module, gradients))
-    if norm > limit:
-        for gradient in gradients:
-            _local(gradient).mul_(limit / norm)
-    return norm
+def clip(module: nn.Module, limit: float) -> torch.Tensor:
+    """Clip the gradients of plain and sharded parameters together; return their norm.
 
-
-def clip_without_reading(module: nn.Module, limit: float) -> torch.Tensor:
-    """Give the results of `clip` without making the host wait for the device."""
+    The host does not wait for the device.
+    """
     gradients = [one.grad for one in module.parameters() if one.grad is not None]
     norm = _sum_of_squares(module, gradients).sqrt()
     factor = torch.where(norm > limit, torch.full_like(norm, limit) / norm, 1.0)

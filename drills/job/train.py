@@ -12,8 +12,8 @@ Environment: `RANK WORLD_SIZE MASTER_ADDR MASTER_PORT OUTRIDER_*` as usual, and
 | `DRILL_PACE` | shortest time of a step, seconds (0) |
 | `DRILL_SAVE_EVERY` | steps between periodic snapshots; 0: none (50) |
 | `DRILL_PARALLEL` | how the model is split over the ranks (`ddp`; see `drills.job.parallel`) |
-| `DRILL_DEVICE` | `cpu`, or `simulated`: the accelerator of `drills.accelerator` (`cpu`) |
-| `DRILL_READ` | whether loss and norm are read `before` or `after` the optimizer (`before`) |
+| `DRILL_DEVICE` | `cpu`, `simulated` (`drills.accelerator`) or `cuda` (`cpu`) |
+| `DRILL_READ` | when loss and norm are read (`before`; see `drills.job.options`) |
 | `DRILL_SUBMISSION` | how often the job was submitted before; if set, each start is recorded |
 | `DRILL_CONTROL` | folder with orders of a campaign (`drills.job.control`; default: none) |
 | `DRILL_PG_TIMEOUT` | time-out of collectives, seconds (120) |
@@ -47,6 +47,7 @@ from torch import nn
 import outrider
 from drills.job import devices, parallel
 from drills.job.control import STARTS, STARTS_IN_SUBMISSION, ScriptControl, ScriptFault, StartedRank
+from drills.job.options import READS
 
 #: Name of the backend that binds gloo to an address.
 _BACKEND = "gloo_at"
@@ -79,7 +80,8 @@ def join_process_group(env: Mapping[str, str], timeout_seconds: float) -> None:
 
     Args:
         env: `RANK WORLD_SIZE MASTER_ADDR MASTER_PORT`, and `DRILL_ADDRESS`: the address to bind to
-            (default: gloo's choice). With `DRILL_DEVICE=simulated` gloo works beneath the device.
+            (default: gloo's choice). With `DRILL_DEVICE=simulated` gloo works beneath the device;
+            with `cuda` the backend is NCCL.
         timeout_seconds: of joining and of every collective; long, so that a rank whose peer is lost
             hangs as in real jobs.
     """
@@ -88,6 +90,8 @@ def join_process_group(env: Mapping[str, str], timeout_seconds: float) -> None:
     if env.get("DRILL_DEVICE") == "simulated":
         make = functools.partial(_make_group, address) if address else dist.ProcessGroupGloo
         backend = devices.simulated_backend(make)
+    elif env.get("DRILL_DEVICE") == "cuda":
+        backend = "nccl"
     elif address:
         backend = _BACKEND
         if not hasattr(dist.Backend, _BACKEND.upper()):
@@ -314,14 +318,13 @@ class Records:
     def step(
         self,
         step: int,
-        *,
         loss: float,
         grad_norm: float,
+        *,
         samples: list[int],
         begin: float,
-        end: float,
     ) -> None:
-        """Record a finished step; `begin` and `end` are monotonic seconds.
+        """Record a step that has finished just now; `begin` is in monotonic seconds.
 
         Loss and norm are written as hexadecimal floats, which are exact.
         """
@@ -332,7 +335,7 @@ class Records:
                 "grad_norm": grad_norm.hex(),
                 "samples": samples,
                 "begin": begin,
-                "end": end,
+                "end": time.monotonic(),
             }
         )
 
@@ -363,8 +366,8 @@ def main(env: Mapping[str, str]) -> int:
     torch.use_deterministic_algorithms(True)
     seed = int(env.get("DRILL_SEED", "1"))
     rank = int(env["RANK"])
-    if env.get("DRILL_READ", "before") not in ("before", "after"):
-        raise SystemExit(f"DRILL_READ is before or after, not {env['DRILL_READ']!r}")
+    if env.get("DRILL_READ", "before") not in READS:
+        raise SystemExit(f"DRILL_READ is one of {', '.join(READS)}, not {env['DRILL_READ']!r}")
     device = devices.open_device(env)
     if "DRILL_SUBMISSION" in env:
         _record_start(env)
@@ -442,33 +445,37 @@ def _train(
     start = _earlier_starts(env) + run.place.attempt
     control = ScriptControl(env.get("DRILL_CONTROL", ""), run.place.rank, start, steps)
     pace = float(env.get("DRILL_PACE", "0"))
-    reads_first = env.get("DRILL_READ", "before") == "before"
+    read = env.get("DRILL_READ", "before")
+    reads_itself = read != "never" and (read != "one-rank" or run.place.rank == 0)
+    reader = devices.LateReader()
     job.module.train()
     while not control.has_ended(run.next_step):
         begin = time.monotonic()
         fault = control.before_data()
         ids, inputs, targets = batches.read()
+        loaded = time.monotonic()
         with run.step() as step:
-            number = step.number
+            record = functools.partial(records.step, step.number, samples=ids, begin=begin)
+            step.report(tokens=inputs.numel(), data_s=loaded - begin)
             optimizer.zero_grad(set_to_none=True)
             control.during_step()
             if fault is not None and fault.kind in ("nan", "error"):
                 _spoil(fault, job.module)
             loss = job.compute_gradients(inputs, targets)
-            if reads_first:
-                norm = parallel.clip(job.module, CLIP)
-                step.report(loss=loss.item(), grad_norm=norm, tokens=inputs.numel())
-            else:
-                unread_norm = parallel.clip_without_reading(job.module, CLIP)
+            norm = parallel.clip(job.module, CLIP)
+            if read == "before":
+                step.report(loss=loss.item(), grad_norm=norm.item())
             optimizer.step()
             scheduler.step()
-            if not reads_first:
-                norm = unread_norm.item()
-                step.report(loss=loss.item(), grad_norm=norm, tokens=inputs.numel())
-        end = time.monotonic()
-        records.step(number, loss=loss.item(), grad_norm=norm, samples=ids, begin=begin, end=end)
-        if (rest := begin + pace - end) > 0:
+            if read == "after":
+                step.report(loss=loss.item(), grad_norm=norm.item())
+        if reads_itself:
+            record(loss.item(), norm.item())
+        else:
+            reader.read([loss, norm], record)
+        if (rest := begin + pace - time.monotonic()) > 0:
             time.sleep(rest)
+    reader.close()
 
 
 def _spoil(fault: ScriptFault, module: torch.nn.Module) -> None:

@@ -25,6 +25,7 @@ from drills.drill.scheduler import LocalScheduler
 from drills.drill.site import JOB, WITNESSES, WORLD
 from drills.drill.slurm import SlurmDaemons
 from drills.job.control import LAST_STEP, end_after
+from drills.job.options import JobOptions
 
 #: Steps between two periodic snapshots, from which the job resumes where the newest state is bad.
 SAVE_EVERY_STEPS: Final = 20
@@ -34,6 +35,11 @@ STEPS_MAX: Final = 10_000_000
 PACE_SECONDS: Final = 0.3
 #: The job is smaller than the drill's, for the same reason.
 MODEL: Final = {"DRILL_BATCH": "2", "DRILL_LAYERS": "1"}
+
+
+def model_environment(job: JobOptions) -> dict[str, str]:
+    """Return the settings that decide the losses. A pipeline needs a layer for each stage."""
+    return MODEL | job.environment() | ({"DRILL_LAYERS": "2"} if job.parallel == "pp" else {})
 
 
 class CampaignCluster(DrillCluster):
@@ -47,8 +53,9 @@ class CampaignCluster(DrillCluster):
 
     site: CampaignSite
 
-    def __init__(self, site: CampaignSite, seed: int, disk: Disk | None = None) -> None:
-        super().__init__(site, seed, scheduler=SlurmDaemons if site.slurm else LocalScheduler)
+    def __init__(self, site: CampaignSite, seed: int, job: JobOptions, disk: Disk | None) -> None:
+        scheduler = SlurmDaemons if site.slurm else LocalScheduler
+        super().__init__(site, seed, job=job, scheduler=scheduler)
         self.disk = disk
         self.paths: dict[tuple[str, str], Relay] = {}
         hub = site.network.hub_address()
@@ -91,7 +98,7 @@ class CampaignCluster(DrillCluster):
     def job_environment(self) -> dict[str, str]:
         return super().job_environment() | {
             "DRILL_STEPS": str(STEPS_MAX),
-            **MODEL,
+            **model_environment(self.job),
             "DRILL_PACE": str(PACE_SECONDS),
             "DRILL_SAVE_EVERY": str(SAVE_EVERY_STEPS),
             "DRILL_CONTROL": str(self.site.control()),

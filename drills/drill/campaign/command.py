@@ -22,7 +22,7 @@ from rich.table import Table
 from detectors.witness.views import IncidentView
 from drills.cluster.disk import Disk, mount_disk
 from drills.cluster.network import Loopback, Namespaces
-from drills.drill.campaign.cluster import MODEL, CampaignCluster
+from drills.drill.campaign.cluster import CampaignCluster, model_environment
 from drills.drill.campaign.kinds import KINDS, FaultKind
 from drills.drill.campaign.monitoring import find_program
 from drills.drill.campaign.results import (
@@ -37,15 +37,16 @@ from drills.drill.campaign.results import (
 )
 from drills.drill.campaign.site import HANG_SECONDS, NODES, SLURM_NODES, CampaignSite
 from drills.drill.processes import JOB_UP_SECONDS, OUTRIDER, DrillError, end, start, until
-from drills.drill.site import WORLD
+from drills.drill.site import HARD_LIMIT_SECONDS, WORLD
 from drills.drill.slurm import missing_program
+from drills.job.options import JobOptions
 from outrider.errors import InputError
 from outrider.rank_environment import start_of_attempt
 
 #: Steps after the last fault, so that its recovery is compared too.
 LAST_STEPS: Final = 20
 #: A step of the run without faults takes far less than this, seconds.
-STEP_SECONDS_MAX: Final = 1.0
+STEP_SECONDS_MAX: Final = 5.0
 
 #: Time between the end of one fault and the next, seconds.
 GAP_SECONDS: Final = (0.5, 2.0)
@@ -130,6 +131,8 @@ class Campaign:
         failures = [] if before == self._attempt else ["the job was restarted without a fault"]
         limit = kind.limit_seconds * LENIENCY + cluster.scheduler.requeue_seconds
         limit += max(0.0, cluster.site.hung_after_seconds - HANG_SECONDS)
+        if kind.by_transport_error and cluster.job.device != "cpu":
+            limit += HARD_LIMIT_SECONDS
         began = await kind.inject(cluster, chance)
         first: float | None = None
         if kind.restarts[0]:
@@ -247,6 +250,7 @@ class CampaignSettings:
     slurm: bool
     hang_seconds: float
     picture: Path | None
+    job: JobOptions
 
 
 class _Plan(msgspec.Struct, frozen=True):
@@ -256,16 +260,19 @@ class _Plan(msgspec.Struct, frozen=True):
     seed: int
     kinds: list[str]
     slurm: bool = False
+    job: JobOptions = JobOptions()
 
 
 class CampaignReport(msgspec.Struct, frozen=True, kw_only=True):
     """The whole result, also as JSON.
 
     Attributes:
+        job: what was trained, and on which device.
         steps: number of steps whose losses were compared on every rank.
         differences: between this run and the one without faults; empty: there are none.
     """
 
+    job: JobOptions = JobOptions()
     faults: int
     passed: int
     restarts: int
@@ -280,7 +287,9 @@ class CampaignReport(msgspec.Struct, frozen=True, kw_only=True):
         return self.passed == self.faults and not self.differences
 
 
-def choose_kinds(names: tuple[str, ...], network: Namespaces | Loopback, disk: bool) -> list[str]:
+def choose_kinds(
+    names: tuple[str, ...], network: Namespaces | Loopback, disk: bool, job: JobOptions
+) -> list[str]:
     """Return the kinds to draw from.
 
     Args:
@@ -296,13 +305,17 @@ def choose_kinds(names: tuple[str, ...], network: Namespaces | Loopback, disk: b
             raise InputError(
                 f"there is no fault {name!r}; known: {', '.join(KINDS)}", key="--fault"
             )
-        if missing := _missing(KINDS[name], network, disk):
+        if missing := _missing(KINDS[name], network, disk, job):
             raise InputError(f"{name} needs {missing}", key="--fault")
-    return wanted or [name for name, kind in KINDS.items() if not _missing(kind, network, disk)]
+    return wanted or [
+        name for name, kind in KINDS.items() if not _missing(kind, network, disk, job)
+    ]
 
 
-def _missing(kind: FaultKind, network: Namespaces | Loopback, disk: bool) -> str:
-    """Return what this machine lacks for a kind; empty: nothing."""
+def _missing(kind: FaultKind, network: Namespaces | Loopback, disk: bool, job: JobOptions) -> str:
+    """Return what this machine or job lacks for a kind; empty: nothing."""
+    if kind.needs_early_loss and job.read != "before":
+        return "a script that reports its loss before the optimizer (--read before)"
     if kind.needs_links and network.kind == "loopback":
         return "network namespaces"
     if kind.needs_disk and not disk:
@@ -333,18 +346,19 @@ async def run_campaign(
     # Before any other process starts, because they must all see it.
     disk = mount_disk(site.snapshots(), folder / "snapshots.ext4")
     try:
-        kinds = choose_kinds(settings.kinds, network, disk is not None)
+        kinds = choose_kinds(settings.kinds, network, disk is not None, settings.job)
         plan = _Plan(
             settings.count,
             settings.seed,
             draw(settings.count, settings.seed, kinds),
             settings.slurm,
+            settings.job,
         )
         _check_plan(folder / "plan.json", plan, settings.resume)
         if left_out := [name for name in KINDS if name not in kinds and not settings.kinds]:
-            log(f"not possible on this machine: {', '.join(left_out)}")
+            log(f"not possible on this machine or with this job: {', '.join(left_out)}")
         outcomes = await _play(site, disk, plan, log)
-        calm = await _run_calm(site, settings.seed, log)
+        calm = await _run_calm(site, plan, log)
     finally:
         if disk is not None:
             disk.unmount()
@@ -359,6 +373,7 @@ async def run_campaign(
             is_equal=not differences,
         )
     return CampaignReport(
+        job=settings.job,
         faults=len(outcomes),
         passed=sum(not one.failures for one in outcomes),
         restarts=sum(one.restarts for one in outcomes),
@@ -380,7 +395,7 @@ async def _play(
     done = len(read_outcomes(results))
     if not read_training(site.records()).digests:
         site.prepare()
-        async with CampaignCluster(site, plan.seed, disk) as cluster:
+        async with CampaignCluster(site, plan.seed, plan.job, disk) as cluster:
             log(f"the site is up; {len(plan.kinds) - done} faults are to come")
             await cluster.submit()
             await Campaign(cluster, plan.kinds, done, results, log).run()
@@ -388,7 +403,7 @@ async def _play(
     return read_outcomes(results)
 
 
-async def _run_calm(site: CampaignSite, seed: int, log: Callable[[str], None]) -> Training:
+async def _run_calm(site: CampaignSite, plan: _Plan, log: Callable[[str], None]) -> Training:
     """Run the same steps on one node without a site, unless that was done; return the training."""
     folder = site.folder.parent / "calm"
     if len(read_training(folder).digests) < WORLD:
@@ -398,8 +413,8 @@ async def _run_calm(site: CampaignSite, seed: int, log: Callable[[str], None]) -
         log(f"the same {steps} steps without faults, for comparison")
         environment = os.environ | {
             "DRILL_STEPS": str(steps),
-            "DRILL_SEED": str(seed),
-            **MODEL,
+            "DRILL_SEED": str(plan.seed),
+            **model_environment(plan.job),
             "DRILL_OUT": str(folder),
             "DRILL_ADDRESS": "127.0.0.1",
             "DRILL_SAVE_EVERY": "0",
@@ -470,7 +485,7 @@ def print_report(report: CampaignReport) -> None:
     )
     console.print(
         f"{report.passed} of {report.faults} faults as they must be, {report.restarts} restarts; "
-        f"{training}",
+        f"{training}; trained on {report.job.describe_device()}",
         highlight=False,
     )
 

@@ -38,6 +38,8 @@ class FaultKind:
             where none follows.
         needs_links: each node must have a link of its own.
         needs_disk: the snapshots must be on a file system of their own.
+        needs_early_loss: the script must report its loss before the optimizer's step.
+        by_transport_error: the ranks' errors confirm it; with NCCL only the hard limit does.
         needs: a server that must be installed.
     """
 
@@ -51,6 +53,8 @@ class FaultKind:
     limit_seconds: float = 10.0
     needs_links: bool = False
     needs_disk: bool = False
+    needs_early_loss: bool = False
+    by_transport_error: bool = False
     needs: str = ""
 
 
@@ -67,6 +71,8 @@ def _kind(
     limit_seconds: float = 10.0,
     needs_links: bool = False,
     needs_disk: bool = False,
+    needs_early_loss: bool = False,
+    by_transport_error: bool = False,
     needs: str = "",
 ) -> Callable[[Injection], Injection]:
     """Add a function to `KINDS`, under its name with dashes."""
@@ -84,6 +90,8 @@ def _kind(
             limit_seconds=limit_seconds,
             needs_links=needs_links,
             needs_disk=needs_disk,
+            by_transport_error=by_transport_error,
+            needs_early_loss=needs_early_loss,
             needs=needs,
         )
         return inject
@@ -177,6 +185,7 @@ async def script_error(c: CampaignCluster, chance: random.Random) -> float:
     faults=("job.loss_nan",),
     restarts=(1, 1),
     limit_seconds=5.0,
+    needs_early_loss=True,
 )
 async def nan_loss(c: CampaignCluster, chance: random.Random) -> float:
     return await _script(c, chance, ScriptFault(kind="nan", attempt=c.attempt))
@@ -283,6 +292,7 @@ async def link_blinks(c: CampaignCluster, chance: random.Random) -> float:
     restarts=(1, 1),
     limit_seconds=12.0,
     needs_links=True,
+    by_transport_error=True,
 )
 async def node_cut_off(c: CampaignCluster, chance: random.Random) -> float:
     node = chance.choice(c.job_nodes)
