@@ -1,8 +1,9 @@
 """What `torch.get_device_module` returns for the device: the counterpart of `torch.cuda`."""
 
 import contextlib
+import uuid
 from collections.abc import Iterator
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 
@@ -29,6 +30,18 @@ def _is_in_bad_fork() -> bool:
 
 def device_count() -> int:
     return DEVICE_COUNT
+
+
+class DeviceProperties(NamedTuple):
+    """As torch's for CUDA, whose UUID lacks NVML's prefix `GPU-`."""
+
+    name: str
+    uuid: uuid.UUID
+
+
+def get_device_properties(device: Any = None) -> DeviceProperties:
+    """Describe a device without opening a context on it (`cudaGetDeviceProperties`)."""
+    return DeviceProperties("simulated accelerator", uuid.UUID(int=device_index(device) + 1))
 
 
 def current_device() -> int:

@@ -109,6 +109,16 @@ class SimulatedGroup(dist.ProcessGroup):  # type: ignore[misc]
     def setGroupDesc(self, description: str) -> None:
         self._description = description
 
+    def _get_backend(self, device: Any) -> "SimulatedGroup":
+        if device.type != DEVICE_TYPE:
+            raise RuntimeError(f"No backend type associated with device type {device.type}")
+        return self
+
+    def get_error(self) -> Any:
+        """Return what the watchdog has found; an abort by the script is no error."""
+        kinds = torch._C._distributed_c10d.ErrorType
+        return kinds.TIMEOUT if self.watchdog.has_timed_out else kinds.SUCCESS
+
     def abort(self) -> None:
         self.watchdog.close()
         self.communicator.abort()

@@ -52,6 +52,7 @@ class Watchdog:
     ) -> None:
         self.timeout_seconds = timeout_seconds
         self.before_end: Callable[[], object] = control.settle
+        self.has_timed_out = False
         self._rank = rank
         self._handling = handling
         self._abort = abort
@@ -84,6 +85,7 @@ class Watchdog:
         self._closed.set()
 
     def _time_out(self, overdue: _Watched, seconds: float) -> None:
+        self.has_timed_out = True  # before the abort, as `error_` in PyTorch's watchdog
         # The form of PyTorch's line, which parsers of logs look for.
         print(
             f"[Rank {self._rank}] Watchdog caught collective operation timeout: "

@@ -4,13 +4,15 @@ import os
 import queue
 import threading
 from collections.abc import Callable, Mapping
-from typing import Any
+from typing import Any, Final
 
 import torch
 
 from drills.accelerator import BACKEND_WITH_CPU, DEVICE_TYPE
 from drills.job.options import DEVICES
 from drills.job.parallel import ParallelModel
+
+_CLOSE_SECONDS: Final = 60.0
 
 
 def open_device(env: Mapping[str, str]) -> Any:
@@ -96,9 +98,12 @@ class LateReader:
         self._waiting.put(finish)
 
     def close(self) -> None:
-        """Wait until all values were handed on."""
+        """Wait until all values were handed on, unless the device hangs.
+
+        A thread that is inside torch when the interpreter ends aborts the process.
+        """
         self._waiting.put(None)
-        self._thread.join()
+        self._thread.join(_CLOSE_SECONDS)
 
     def _run(self) -> None:
         while (finish := self._waiting.get()) is not None:

@@ -24,10 +24,12 @@ which would change that order in the first step after a resume; so every run beg
 whose gradients are discarded.
 """
 
+import contextlib
 import functools
 import hashlib
 import ipaddress
 import json
+import logging
 import math
 import os
 import random
@@ -362,6 +364,9 @@ def state_digest(model: torch.nn.Module, optimizer: torch.optim.Optimizer) -> st
 
 def main(env: Mapping[str, str]) -> int:
     """Train to the end and return the exit status."""
+    if "DRILL_SUBMISSION" in env:  # the drill keeps the ranks' logs
+        logging.basicConfig(format="%(asctime)s %(message)s")
+        logging.getLogger("outrider").setLevel(logging.INFO)
     torch.set_num_threads(1)
     torch.use_deterministic_algorithms(True)
     seed = int(env.get("DRILL_SEED", "1"))
@@ -406,7 +411,8 @@ def main(env: Mapping[str, str]) -> int:
         restored = run.restore()
         if restored is not None:
             records.event("restored", step=restored)
-        _train(run, job, optimizer, scheduler, batches, records, env)
+        with contextlib.closing(devices.LateReader()) as reader:
+            _train(run, job, optimizer, scheduler, batches, records, reader, env)
         records.event("end", digest=state_digest(model, optimizer), step=run.finished)
         # No rank may leave before the others have finished: they would see a transport error.
         torch.distributed.barrier()
@@ -439,6 +445,7 @@ def _train(
     scheduler: Any,
     batches: Batches,
     records: Records,
+    reader: devices.LateReader,
     env: Mapping[str, str],
 ) -> None:
     steps = int(env.get("DRILL_STEPS", "200"))
@@ -447,7 +454,6 @@ def _train(
     pace = float(env.get("DRILL_PACE", "0"))
     read = env.get("DRILL_READ", "before")
     reads_itself = read != "never" and (read != "one-rank" or run.place.rank == 0)
-    reader = devices.LateReader()
     job.module.train()
     while not control.has_ended(run.next_step):
         begin = time.monotonic()
@@ -475,7 +481,6 @@ def _train(
             reader.read([loss, norm], record)
         if (rest := begin + pace - time.monotonic()) > 0:
             time.sleep(rest)
-    reader.close()
 
 
 def _spoil(fault: ScriptFault, module: torch.nn.Module) -> None:

@@ -3,16 +3,18 @@
 import atexit
 import sys
 import threading
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import replace
 from types import TracebackType
-from typing import Any, Literal
+from typing import Any, Final, Literal
 
 from outrider.sdk.run import Run
 from outrider.sdk.settings import RankIdentity, RunOptions
 from outrider.sdk.training_state import TrainingState
 from outrider.snapshots.retention import KEEP
 
+_OBJECTS: Final = ("model", "optimizer", "scheduler", "scaler", "data", "sampler", "extra")
+_NOTHING: Final = "nothing was attached"
 #: The runs of this process.
 runs: list[Run] = []
 #: Called once by the next `attach`: the steps that `outrider run` reports give way to it.
@@ -98,7 +100,17 @@ def attach(
     )
     while before_attach:
         before_attach.pop()()
-    run = _make_run(objects, options, peers, place)
+    return _register(_make_run(objects, options, peers, place))
+
+
+def watch(trained: Iterable[Any]) -> Run:
+    """Return a run that saves nothing, and follows the device of these tensors."""
+    state = TrainingState(**dict.fromkeys(_OBJECTS))
+    options = RunOptions()
+    return _register(Run(state, next_identity(), options, not_saved=_NOTHING, trained=trained))
+
+
+def _register(run: Run) -> Run:
     runs.append(run)
     atexit.register(run.end)
     _watch_uncaught(run)
@@ -144,7 +156,7 @@ def _make_run(
         options = replace(options, keep=max(1, options.keep), shards=max(1, options.shards))
         state = TrainingState(**objects)
         attached = any(value is not None for value in objects.values())
-        not_saved = state.why_not_saved() if attached else "nothing was attached"
+        not_saved = state.why_not_saved() if attached else _NOTHING
         return Run(state, place, options, not_saved=not_saved, peers=dict(peers or {}))
     except Exception as error:  # a script may attach anything
         reason = " ".join(repr(error).split())[:300]

@@ -8,6 +8,7 @@ waits for a GPU.
 """
 
 import functools
+import math
 import os
 import sys
 import time
@@ -16,9 +17,11 @@ from collections import Counter, deque
 from collections.abc import Callable, Mapping
 from typing import Any, Final
 
-from outrider.sdk import attaching
+from outrider.sdk import attaching, graph_captures
+from outrider.sdk.device import CopyDevice, Mark, device_of
 from outrider.sdk.log import warn_once
 from outrider.sdk.run import Run
+from outrider.snapshots.errors import SnapshotError
 
 #: Module, class and method that get the logged figures as their first argument.
 _LOGGERS: Final = (
@@ -96,7 +99,7 @@ class AutomaticSteps:
 
         setattr(owner, name, method)
 
-    def _start(self) -> None:
+    def _start(self, optimizer: Any) -> None:
         """Attach, after the first step: the process group and all frameworks are there now."""
         from torch._dynamo.utils import counters
         from torch.nn.parallel import DistributedDataParallel
@@ -105,7 +108,8 @@ class AutomaticSteps:
         if attaching.runs:
             self._is_off = True
             return
-        self._run = attaching.attach()
+        trained = [one for group in optimizer.param_groups for one in group["params"]]
+        self._run = attaching.watch(trained)
         attaching.before_attach.append(self._stop)
         for module, owner, name in _LOGGERS:
             self._call_after(getattr(sys.modules.get(module), owner, None), name, self._logged)
@@ -115,9 +119,11 @@ class AutomaticSteps:
 
     def _after_optimizer(self, optimizer: Any, *_: Any) -> None:
         if self._first is None:
-            self._start()
+            self._start(optimizer)
         if self._run is None or not self._counts(optimizer):
             return
+        if graph_captures.is_active():
+            raise RuntimeError("the optimizer is replayed from a graph: mark steps with run.step()")
         self._begin(self._run)
         self._run.report(compute_s=self._forward.pop_seconds())
         self._run.step().__exit__(None, None, None)
@@ -171,18 +177,19 @@ class AutomaticSteps:
 
 
 class _ForwardTimer:
-    """Measures forward passes of data-parallel models: by the clock, on a GPU by events."""
+    """Measures forward passes of data-parallel models: by the clock, on a device by marks."""
 
     def __init__(self) -> None:
         self._began: Any = None
         self._passes: deque[tuple[Any, Any]] = deque(maxlen=_PASSES_MAX)
         self._count = 0
+        self._devices: dict[Any, CopyDevice | None] = {}
 
     def begin(self, model: Any, *_: Any) -> None:
-        self._began = _time_mark(model)
+        self._began = self._mark(model)
 
     def end(self, model: Any, *_: Any) -> None:
-        if self._began is not None and (ended := _time_mark(model)) is not None:
+        if self._began is not None and (ended := self._mark(model)) is not None:
             self._passes.append((self._began, ended))
             self._count += 1
 
@@ -193,8 +200,8 @@ class _ForwardTimer:
             began, ended = self._passes[0]
             if isinstance(ended, float):
                 times.append(ended - began)
-            elif not sys.modules["torch"].cuda.is_current_stream_capturing() and ended.query():
-                times.append(began.elapsed_time(ended) / 1000)
+            elif ended.has_passed() and math.isfinite(seconds := ended.seconds_since(began)):
+                times.append(seconds)
             else:
                 break
             self._passes.popleft()
@@ -202,18 +209,19 @@ class _ForwardTimer:
         self._count = 0
         return count * sum(times) / len(times) if times else None
 
-
-def _time_mark(model: Any) -> Any:
-    """Return the time, or an event on the GPU; None for a pass that is not compared."""
-    torch = sys.modules["torch"]
-    # Ranks of different groups, as in a pipeline, have different work.
-    is_whole = model.process_group.size() == torch.distributed.get_world_size()
-    if not (is_whole and torch.is_grad_enabled()):
-        return None
-    if model.device_type == "cpu":
-        return time.monotonic()
-    if model.device_type != "cuda" or torch.cuda.is_current_stream_capturing():
-        return None
-    event = torch.cuda.Event(enable_timing=True)
-    event.record(torch.cuda.current_stream(model.device))
-    return event
+    def _mark(self, model: Any) -> Mark | float | None:
+        """Return the time, or a mark on the device; None for a pass that is not compared."""
+        torch = sys.modules["torch"]
+        # Ranks of different groups, as in a pipeline, have different work.
+        is_whole = model.process_group.size() == torch.distributed.get_world_size()
+        if not (is_whole and torch.is_grad_enabled()) or graph_captures.is_active():
+            return None
+        if model.device_type == "cpu":
+            return time.monotonic()
+        if model.device not in self._devices:
+            try:
+                self._devices[model.device] = device_of([model])
+            except SnapshotError:  # the host's times would say nothing about it
+                self._devices[model.device] = None
+        device = self._devices[model.device]
+        return None if device is None else device.mark()

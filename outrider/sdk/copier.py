@@ -32,6 +32,11 @@ from outrider.snapshots.shard import ShardLayout, StateDict, copy_pairs, lay_out
 _DATA_TEXT_MAX: Final = 4096
 #: Pause between two attempts while the optimizer runs: its step takes milliseconds.
 _CHANGING_PAUSE_SECONDS: Final = 0.002
+#: Attempts to copy a step that a device still holds, while the host goes on.
+_ATTEMPTS: Final = 8
+#: The training thread waits for a device for this time, and for that of some steps.
+_DEVICE_SECONDS: Final = 30.0
+_DEVICE_STEPS: Final = 8
 
 
 class AreaTooSmallError(SnapshotError):
@@ -76,7 +81,7 @@ class Copier:
         self._state = state
         self._progress = progress
         self._device = device
-        self._steps = steps
+        self.steps = steps
         self._facts = facts
         self._attempt = attempt
         self._area: CopyArea | None = None
@@ -92,6 +97,18 @@ class Copier:
     @property
     def area(self) -> CopyArea | None:
         return self._area
+
+    @property
+    def last_step(self) -> int:
+        """The newest step that a copy can have: the device's, where that runs behind the host."""
+        newest = None
+        with contextlib.suppress(SnapshotError):  # the attempt to copy says that it is broken
+            newest = self.steps.newest_trusted()
+        return self._progress.boundary.step if newest is None else newest
+
+    def patience_seconds(self) -> float:
+        """Return how long the training thread may wait for a device that perhaps hangs."""
+        return _DEVICE_SECONDS + _DEVICE_STEPS * max(self._progress.durations() or [0]) / 1e9
 
     def stop(self, why: str) -> None:
         """Save nothing from now on, and log the reason once. For any thread."""
@@ -160,6 +177,11 @@ class Copier:
             SnapshotError: there is nothing to save yet, the state kept changing, or it cannot be
                 saved.
         """
+        # Not under the lock: if the device hangs, the side thread has to copy the step before.
+        if not (
+            seconds or self.steps.wait_for(self._progress.boundary.step, self.patience_seconds())
+        ):
+            raise SnapshotError("the device has not finished the step")
         deadline = time.monotonic() + seconds
         if not self._lock.acquire(timeout=seconds + queue_seconds):
             raise SnapshotError("another copy is being made")
@@ -169,10 +191,9 @@ class Copier:
                 if (label := self.newest(self._progress.boundary.step)) is not None:
                     return label
                 motion = self._progress.page.motion
-                # The training thread queues nothing more, so its copy can wait for the device.
-                if not motion & 1 and (not seconds or self._device.settled()):
+                if not motion & 1 and self.steps.settled():
                     label = self._copy_once(cause, motion)
-                elif seconds and (left := self._steps.left_behind()) is not None:
+                elif seconds and (left := self.steps.left_behind()) is not None:
                     label = self._copy_left_behind(cause, left)
                 if label is not None:
                     return label
@@ -184,23 +205,40 @@ class Copier:
         finally:
             self._lock.release()
 
-    def copy_after_step(self, cause: str, on_launched: Callable[[], None]) -> Label | None:
-        """Copy the state at the end of the last step while the next one computes gradients.
+    def copy_after_step(
+        self, step: int, cause: str, on_launched: Callable[[], None]
+    ) -> Label | None:
+        """Copy the state at the end of a step while the next one computes gradients.
 
         Args:
+            step: which the device has finished.
             cause: as for `copy`.
             on_launched: called when the optimizer may change the state, after
                 `CopyDevice.order_after_copy`.
 
         Returns:
-            The copy; None if the optimizer did not wait for it.
+            The copy; None if the next optimizer came first.
 
         Raises:
             SnapshotError: the state cannot be saved.
         """
         with self._lock:
-            motion = self._progress.page.motion
-            return None if motion & 1 else self._copy_once(cause, motion, on_launched)
+            for _ in range(_ATTEMPTS):
+                motion = self._progress.page.motion
+                label = self.newest(step)
+                if label is None and not motion & 1 and self._progress.boundary.step == step:
+                    label = self._copy_once(cause, motion, on_launched)
+                elif label is None and (left := self.steps.left_behind()) is not None:
+                    if left.boundary.step != step:
+                        return None
+                    label = self._copy_left_behind(cause, left, outliving=True)
+                if label is not None and label.cause != cause and self._area is not None:
+                    label = replace(label, cause=cause)  # or `drop` would discard it
+                    self._area.mark(label)
+                if label is not None or not self.steps.holds(step):
+                    return label
+                time.sleep(_CHANGING_PAUSE_SECONDS)
+            return None
 
     def request_copy(self, cause: str, *, seconds: float) -> Label | None:
         """Let the training thread make a copy at the end of its step; wait for it.
@@ -262,6 +300,8 @@ class Copier:
             raise SnapshotError("no step is finished yet: nothing to save")
         if (existing := self.newest(boundary.step)) is not None:
             return existing
+        if not self.steps.settled():  # the host has ended another step since the caller looked
+            return None
         self._check_trusted(boundary.step)
         try:
             layout = self._lay_out(boundary)
@@ -269,6 +309,8 @@ class Copier:
             return None
         # Only a copy beside the training is useless in private memory; a snapshot's is written.
         area = self._area_for(layout.total_bytes, outliving=on_launched is not None)
+        if self._progress.page.motion != motion:  # the older copy need not be given up for this
+            return None
         label = self._begin(area, boundary.step, layout, cause)
         half = label.half
         versions = self._state.buffer_versions()
@@ -280,16 +322,20 @@ class Copier:
         )
         if on_launched is None:
             self._device.finish()
-        if self._progress.page.motion != motion:
-            return None
+        is_untouched = self._progress.page.motion == motion
         if on_launched is not None:
-            on_launched()
-            self._device.finish()
+            if is_untouched:
+                on_launched()
+            self._device.finish()  # also of a spoiled copy, whose bytes would land in the next
+        if not is_untouched:
+            return None
         whole = self._complete(area, label)
         self._buffers[half] = {key for key in tensors if key[0] in versions}
         return whole
 
-    def _copy_left_behind(self, cause: str, left: LeftBehind) -> Label | None:
+    def _copy_left_behind(
+        self, cause: str, left: LeftBehind, *, outliving: bool = False
+    ) -> Label | None:
         """Return a complete copy; None if the device has come to the next optimizer meanwhile."""
         step = left.boundary.step
         if (existing := self.newest(step)) is not None:
@@ -299,10 +345,12 @@ class Copier:
             layout = self._lay_out(left.boundary._replace(version=None), left.values)
         except RuntimeError:  # as in `_copy_once`
             return None
-        area = self._area_for(layout.total_bytes, outliving=False)
+        area = self._area_for(layout.total_bytes, outliving=outliving)
+        if left.touched.is_reached():
+            return None
         label = self._begin(area, step, layout, cause)
         self._buffers.pop(label.half, None)  # their versions are the host's
-        self._device.launch(copy_pairs(layout, area.memory, area.start(label.half)), at_once=True)
+        self._device.launch(copy_pairs(layout, area.memory, area.start(label.half)))
         self._device.finish()
         return None if left.touched.is_reached() else self._complete(area, label)
 
@@ -326,11 +374,17 @@ class Copier:
         return whole
 
     def _check_trusted(self, step: int) -> None:
-        if not self._steps.trusts(step):
+        if not self.steps.trusts(step):
             raise SnapshotError(
-                "the last step ended after a stall, perhaps by an aborted collective: it is not "
-                "saved until later steps have shown that the ranks still work together"
+                "the last step ended after a stall or an error, perhaps by an aborted collective: "
+                "it is not saved until later steps have shown that the ranks still work together"
             )
+
+    def check_groups(self) -> None:
+        """Note which steps a device has finished before any error of a collective."""
+        if self._device.first is not None:
+            with contextlib.suppress(SnapshotError):  # nothing is copied from a broken device
+                self.steps.check_groups()
 
     def note_stall(self) -> None:
         """Doubt the steps that a device ends from now on, in a job that has collectives."""
@@ -338,7 +392,7 @@ class Copier:
 
         if dist.is_available() and dist.is_initialized():
             with contextlib.suppress(SnapshotError):  # nothing is copied from a broken device
-                self._steps.note_stall(self._progress.in_flight)
+                self.steps.note_stall(self._progress.in_flight)
 
     def _area_for(self, size: int, *, outliving: bool) -> CopyArea:
         area = self._area

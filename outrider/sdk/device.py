@@ -2,9 +2,9 @@
 
 The training thread runs ahead of a GPU: a step that Python calls finished may still wait behind a
 hung collective. An event recorded at the end of each step shows it; only when the event has passed
-does memory hold that step. The copy uses a non-blocking stream of high priority, and host memory
-that is pinned when the area is opened. Nothing waits for the device as a whole, which would hang
-together with it.
+does memory hold that step, and only then is a copy begun. It uses a non-blocking stream of high
+priority, and pinned host memory. That stream never waits for the training's, and nothing waits for
+the device as a whole: both would hang together with it.
 Source: CUDA C++ Programming Guide, sections "Streams" and "Page-Locked Host Memory".
 
 Every call names its device, because a new thread is on device 0 and would open a context there. The
@@ -12,45 +12,67 @@ calls are those of `torch.get_device_module`, which all supported versions of to
 """
 
 import contextlib
-import ctypes
-import mmap
-import queue
-import threading
+import math
 import time
-import weakref
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from typing import Any, Final, Protocol
 
+from outrider.sdk import graph_captures
 from outrider.sdk.area import CopyArea
 from outrider.sdk.log import warn_once
+from outrider.sdk.pinning import Pinning
 from outrider.snapshots.errors import SnapshotError
 
 #: A copy that takes longer is abandoned: the device is not responding. 64 GB at 10 GB/s take 6 s.
 _COPY_SECONDS_MAX: Final = 30.0
-#: Copies go on without pinned memory if pinning takes longer: it may wait for a hung device.
-_PIN_SECONDS_MAX: Final = 30.0
-#: `cudaHostRegisterPortable`: the memory is pinned for all devices of the process.
-_PORTABLE: Final = 1
+#: How long a copy waits for the end of the capture of a graph.
+_CAPTURE_SECONDS_MAX: Final = 10.0
+#: A wait for a device asks after a tenth of the time that it has taken, within these bounds.
+_PAUSE_SECONDS: Final = (0.0005, 0.01)
 #: Tensors on `meta` have no memory yet, and so do not decide where the state is.
 _WITHOUT_STREAMS: Final = ("cpu", "meta")
 _MODULE_CALLS: Final = ("Event", "Stream", "current_stream", "device", "stream")
 
 
 class Mark:
-    """A place in the training's stream on each device."""
+    """A place in a stream of each device. No device is asked while a graph is captured."""
 
     def __init__(self, events: Iterable[tuple["_CopyStream", Any]]) -> None:
         self._events = list(events)
+        self._has_passed = not self._events
 
     def has_passed(self) -> bool:
-        """Return whether all devices have finished what was queued before it."""
-        with _device_errors():
-            return all(stream.has_passed(event) for stream, event in self._events)
+        """Return whether all devices are known to have finished what was queued before it."""
+        if not self._has_passed and self._ask(all, unknown=False):
+            self._has_passed = True
+        return self._has_passed
 
     def is_reached(self) -> bool:
         """Return whether any device may have begun what was queued after it."""
-        with _device_errors():
-            return any(stream.has_passed(event) for stream, event in self._events)
+        return self._has_passed or self._ask(any, unknown=True)
+
+    def wait(self, seconds: float, unless: Callable[[], bool] = bool) -> bool:
+        """Return whether it passes within `seconds`; give up as soon as `unless()` is true."""
+        began = time.monotonic()
+        while not self.has_passed():
+            if (waited := time.monotonic() - began) > seconds or unless():
+                return False
+            time.sleep(max(_PAUSE_SECONDS[0], min(waited / 10, _PAUSE_SECONDS[1])))
+        return True
+
+    def seconds_since(self, earlier: "Mark") -> float:
+        """Return the devices' longest time between two marks that have passed; NaN: unknown."""
+        with graph_captures.held_off() as is_free, _device_errors():
+            pairs = zip(earlier._events, self._events, strict=True) if is_free else ()
+            return max(
+                (one.seconds(begin, end) for (_, begin), (one, end) in pairs), default=math.nan
+            )
+
+    def _ask(self, combine: Callable[[Iterable[bool]], bool], *, unknown: bool) -> bool:
+        with graph_captures.held_off() as is_free, _device_errors():
+            if not is_free:
+                return unknown
+            return combine(stream.has_passed(event) for stream, event in self._events)
 
 
 class CopyDevice(Protocol):
@@ -66,8 +88,8 @@ class CopyDevice(Protocol):
         """Return a context in which it is the thread's device; the script may not have set it."""
         ...
 
-    def step_ended(self) -> Mark | None:
-        """Mark the end of a step; None: the device does not run behind. For the training thread."""
+    def uuid(self) -> str | None:
+        """Return the UUID of the first device as NVML writes it; None: it has none."""
         ...
 
     def mark(self) -> Mark:
@@ -78,12 +100,12 @@ class CopyDevice(Protocol):
         """Return whether the thread's kernels are recorded into a graph, and do not run."""
         ...
 
-    def settled(self) -> bool:
-        """Return whether memory holds the last step that Python finished."""
-        ...
-
     def prepare(self, area: CopyArea) -> None:
         """Prepare a copy area, once, before it is needed."""
+        ...
+
+    def close(self, seconds: float) -> None:
+        """Undo `prepare`, and wait for that for at most `seconds`."""
         ...
 
     def reading(self) -> contextlib.AbstractContextManager[None]:
@@ -93,13 +115,8 @@ class CopyDevice(Protocol):
         """
         ...
 
-    def launch(self, pairs: Iterable[tuple[Any, Any]], *, at_once: bool = False) -> None:
-        """Begin to copy (target in the area, tensor of the job) pairs.
-
-        Args:
-            pairs: of tensors.
-            at_once: copy what memory holds now, and not after the host's last step.
-        """
+    def launch(self, pairs: Iterable[tuple[Any, Any]]) -> None:
+        """Begin to copy (target in the area, tensor of the job) pairs, as memory holds them now."""
         ...
 
     def finish(self) -> None:
@@ -141,7 +158,7 @@ class CpuDevice:
     def as_current(self) -> contextlib.AbstractContextManager[object]:
         return contextlib.nullcontext()
 
-    def step_ended(self) -> Mark | None:
+    def uuid(self) -> str | None:
         return None
 
     def mark(self) -> Mark:
@@ -150,16 +167,16 @@ class CpuDevice:
     def is_capturing(self) -> bool:
         return False
 
-    def settled(self) -> bool:
-        return True
-
     def prepare(self, area: CopyArea) -> None:
+        return None
+
+    def close(self, seconds: float) -> None:
         return None
 
     def reading(self) -> contextlib.AbstractContextManager[None]:
         return contextlib.nullcontext()
 
-    def launch(self, pairs: Iterable[tuple[Any, Any]], *, at_once: bool = False) -> None:
+    def launch(self, pairs: Iterable[tuple[Any, Any]]) -> None:
         import torch
 
         both = list(pairs)
@@ -184,11 +201,10 @@ class _CopyStream:
         with module.device(self._index):
             self._stream = module.Stream(self._index, priority=-1)
             self.copied = module.Event()
-        self.ended = self.record()
 
     def record(self) -> Any:
         """Return a new event at the end of the thread's stream."""
-        event = self._module.Event()
+        event = self._module.Event(enable_timing=True)
         event.record(self._module.current_stream(self._index))
         return event
 
@@ -196,14 +212,15 @@ class _CopyStream:
         with self._module.device(self._index):
             return bool(event.query())
 
+    def seconds(self, begin: Any, end: Any) -> float:
+        with self._module.device(self._index):
+            return float(begin.elapsed_time(end)) / 1e3
+
     @contextlib.contextmanager
     def as_current(self) -> Iterator[None]:
         # The device first: a stream's context sets the device that it has found again at its end.
         with self._module.device(self._index), self._module.stream(self._stream):
             yield
-
-    def begin_copy(self) -> None:
-        self._stream.wait_event(self.ended)
 
     def end_copy(self) -> None:
         self.copied.record(self._stream)
@@ -216,8 +233,11 @@ class StreamDevice:
     """The GPUs, or other accelerators with streams and events, that hold the job's tensors."""
 
     def __init__(self, module: Any, devices: Iterable[Any]) -> None:
+        graph_captures.watch(module)
         self._module = module
         self._streams = {one: _CopyStream(module, one) for one in devices}
+        self._pinning: Pinning | None = None
+        self._last_mark = Mark(())
         self.first = next(iter(self._streams))
 
     def as_current(self) -> contextlib.AbstractContextManager[object]:
@@ -225,40 +245,47 @@ class StreamDevice:
         context = self._module.device(self.first.index)
         return context
 
-    def step_ended(self) -> Mark | None:
-        for stream in self._streams.values():
-            stream.ended = stream.record()
-        return Mark((one, one.ended) for one in self._streams.values())
+    def uuid(self) -> str | None:
+        """Ask for the properties of a device that has a context already."""
+        try:
+            text = str(self._module.get_device_properties(self.first.index).uuid)
+        except (AttributeError, RuntimeError):
+            return None
+        return text if text.startswith(("GPU-", "MIG-")) else f"GPU-{text}"
 
     def mark(self) -> Mark:
-        return Mark((one, one.record()) for one in self._streams.values())
+        if not self.is_capturing():  # or the event would belong to the graph
+            self._last_mark = Mark((one, one.record()) for one in self._streams.values())
+        return self._last_mark
 
     def is_capturing(self) -> bool:
         return bool(getattr(self._module, "is_current_stream_capturing", bool)())
 
-    def settled(self) -> bool:
-        with _device_errors():
-            return all(one.has_passed(one.ended) for one in self._streams.values())
-
     def prepare(self, area: CopyArea) -> None:
-        """Pin the area for as long as it is referred to."""
-        if why := _pin(self._module, self.first.index, area):
+        """Pin the area for as long as it is referred to, or until `close`."""
+        self._pinning = Pinning(self._module, self.first.index, area)
+        if why := self._pinning.failure:
             warn_once("pinned", f"the copy area could not be pinned ({why}): copies will be slower")
+
+    def close(self, seconds: float) -> None:
+        if self._pinning is not None:
+            self._pinning.release(seconds)
 
     @contextlib.contextmanager
     def reading(self) -> Iterator[None]:
         """Wait for the SDK's own streams only; the training's may hang."""
-        with _device_errors(), contextlib.ExitStack() as stack:
+        with contextlib.ExitStack() as stack:
+            if not stack.enter_context(graph_captures.held_off(_CAPTURE_SECONDS_MAX)):
+                raise SnapshotError("the device cannot be read while a graph is captured")
+            stack.enter_context(_device_errors())
             for stream in self._streams.values():
                 stack.enter_context(stream.as_current())
             yield
 
-    def launch(self, pairs: Iterable[tuple[Any, Any]], *, at_once: bool = False) -> None:
+    def launch(self, pairs: Iterable[tuple[Any, Any]]) -> None:
         import torch
 
         with self.reading(), torch.no_grad():
-            for stream in () if at_once else self._streams.values():
-                stream.begin_copy()
             try:
                 for target, source in pairs:
                     if not source.is_cpu and source.device not in self._streams:
@@ -272,51 +299,12 @@ class StreamDevice:
 
     def order_after_copy(self) -> None:
         """Let the device wait, not Python, which may run ahead."""
-        for stream in self._streams.values():
+        for stream in () if self.is_capturing() else self._streams.values():
             stream.order_after_copy()
 
     def finish(self) -> None:
-        with _device_errors():
-            deadline = time.monotonic() + _COPY_SECONDS_MAX
-            while not all(one.has_passed(one.copied) for one in self._streams.values()):
-                if time.monotonic() > deadline:
-                    raise SnapshotError("the device is not responding: the copy was abandoned")
-                time.sleep(0.001)
-
-
-def _pin(module: Any, index: int, area: CopyArea) -> str:
-    """Pin an area until it is dropped. Return why that failed; empty: it did not.
-
-    A thread of its own makes both calls. A failed call stays the last error of its thread, whose
-    next kernel launch would raise it; and the thread that drops the area must not wait for a GPU.
-    torch has no device-neutral call that pins existing memory.
-    """
-    if not hasattr(module, "cudart"):
-        return "this kind of device has no call for it"
-    answer: queue.SimpleQueue[str] = queue.SimpleQueue()
-    dropped: queue.SimpleQueue[None] = queue.SimpleQueue()
-
-    def keep_pinned(memory: mmap.mmap) -> None:
-        """Hold the mapping, or later memory at its address would count as pinned."""
-        try:
-            address = ctypes.addressof(ctypes.c_char.from_buffer(memory))
-            with module.device(index):
-                code = int(module.cudart().cudaHostRegister(address, len(memory), _PORTABLE))
-                answer.put(f"error {code} of the device" if code else "")
-                if not code:
-                    dropped.get()
-                    module.cudart().cudaHostUnregister(address)
-        except Exception as error:  # monitoring must not stop the training
-            answer.put(repr(error))
-
-    weakref.finalize(area, dropped.put, None).atexit = False
-    threading.Thread(
-        target=keep_pinned, args=(area.memory,), name="outrider-pinned", daemon=True
-    ).start()
-    try:
-        return answer.get(timeout=_PIN_SECONDS_MAX)
-    except queue.Empty:
-        return f"the device has not answered in {_PIN_SECONDS_MAX:.0f} s"
+        if not Mark((one, one.copied) for one in self._streams.values()).wait(_COPY_SECONDS_MAX):
+            raise SnapshotError("the device is not responding: the copy was abandoned")
 
 
 @contextlib.contextmanager

@@ -12,7 +12,9 @@ from collections.abc import Callable, Mapping, Sequence
 from types import MappingProxyType
 from typing import Any, Final, NamedTuple
 
-from outrider.sdk import cells, progress_page
+from outrider.sdk import cells, loader_time, progress_page
+from outrider.sdk.device import Mark
+from outrider.sdk.device_progress import DeviceProgress, QueuedPhase, QueuedStep
 from outrider.sdk.failures import StepFailure
 from outrider.sdk.log import warn_once
 from outrider.sdk.small_objects import SmallValues
@@ -48,8 +50,8 @@ class Progress:
     """Steps, phase, reported figures and failure of one rank.
 
     Attributes:
-        page: writer of the trainer cell, on the agent's page or a private one.
-        finished: the last finished step, also if an earlier attempt finished it; -1: none.
+        page: writer of the host's progress; on the CPU that is the one that the agent sees.
+        finished: the host's last step, also if an earlier attempt finished it; -1: none.
         restored_on_disk: the restored step, if the shared folder has its snapshot; -1: none.
         boundary: state at the end of the last step that can be saved.
         failure: the exception that left a step.
@@ -72,16 +74,47 @@ class Progress:
         self._previous_end_ns = 0
         self._figures: tuple[float, ...] = _NO_FIGURES
         self._nans = 0
+        self._device: DeviceProgress | None = None
+        self._shown = self.page
+
+    def follow_device(self, on_update: Callable[[int], object] = id) -> None:
+        """Show a device's progress in place of the host's. Call it before anything else.
+
+        Args:
+            on_update: called with `completed` whenever the device was asked.
+        """
+        self._device = DeviceProgress(
+            self.memory, self._durations, lambda: on_update(self.completed)
+        )
+        self._shown = self._device.page
+        self.page = progress_page.Writer(progress_page.private_page())
+
+    def update(self) -> None:
+        """Show what a device has finished meanwhile. For any thread."""
+        if self._device is not None:
+            self._device.update()
+
+    @property
+    def completed(self) -> int:
+        """The last step that the device has finished, as of the last `update`."""
+        finished = self.finished
+        unfinished = None if self._device is None else self._device.unfinished()
+        return finished if unfinished is None else unfinished - 1
+
+    @property
+    def shows_training(self) -> bool:
+        """Whether the device is in the phase `train`."""
+        return self._shown.phase == _TRAIN
 
     @property
     def training(self) -> bool:
-        """Whether the phase is `train`."""
+        """Whether the host is in the phase `train`."""
         return self.page.phase == _TRAIN
 
     @property
     def last_progress_ns(self) -> int:
-        """When the last step ended or the phase began, whichever was later."""
-        return max(self.page.end_ns, self.page.phase_ns)
+        """When the device ended its last step or began its phase, whichever was later."""
+        return max(self._shown.end_ns, self._shown.phase_ns)
 
     @property
     def in_flight(self) -> int | None:
@@ -90,22 +123,39 @@ class Progress:
 
     def durations(self) -> Sequence[int]:
         """Return the durations of the last steps of this attempt, in nanoseconds."""
-        return list(self._durations)
+        return list(self._durations.copy())
 
     def move_to(self, memory: mmap.mmap) -> None:
         """Continue on the agent's page. Called by the side thread."""
-        self.page.move_to(memory)
+        self._shown.move_to(memory)
         self.memory = memory
+
+    def set_phase(self, phase: cells.Phase, now_ns: int) -> None:
+        """Record another phase, or progress within the same one."""
+        self.page.set_phase(phase, now_ns)
+        if self._device is not None:
+            self._device.host_step = None
+            self._device.add(QueuedPhase(phase, now_ns))
+            self._device.update()
+
+    def end_run(self, now_ns: int) -> None:
+        """Record the phase `end`, also if a device hangs."""
+        self.page.set_phase("end", now_ns)
+        if self._device is not None:
+            self._device.close(now_ns)
 
     def enter_train(self, now_ns: int) -> None:
         """Record that the phase `train` begins."""
-        self.page.set_phase("train", now_ns)
+        self.set_phase("train", now_ns)
         self._previous_end_ns = 0
 
     def begin_step(self, now_ns: int) -> None:
         """Record that the next step begins."""
         self._begin_ns = now_ns
         self.page.begin(self.finished + 1, now_ns)
+        if self._device is not None:
+            self._device.host_step = self.finished + 1, now_ns
+            self._device.update()
 
     def report(self, values: tuple[Any, ...]) -> None:
         """Add figures of the step in flight, in the order of `cells.FIGURES`."""
@@ -119,7 +169,7 @@ class Progress:
         )
 
     def pop_figures(self, learning_rate: Callable[[], float]) -> tuple[tuple[float, ...], int]:
-        """Return and reset the step's figures; measure `lr` and `data_s` if not reported.
+        """Return and reset the step's figures; measure `lr` if it was not reported.
 
         Returns:
             The figures, and the bits of those that were reported as NaN.
@@ -128,23 +178,35 @@ class Progress:
         nans = self._nans
         self._figures = _NO_FIGURES
         self._nans = 0
-        measured = list(figures)
         if math.isnan(figures[_LR]) and not nans >> _LR & 1:
-            measured[_LR] = learning_rate()
-        if (
-            self._previous_end_ns
-            and math.isnan(figures[_DATA_SECONDS])
-            and not nans >> _DATA_SECONDS & 1
-        ):
-            measured[_DATA_SECONDS] = (self._begin_ns - self._previous_end_ns) * 1e-9
-        return tuple(measured), nans
+            figures = (*figures[:_LR], learning_rate(), *figures[_LR + 1 :])
+        return figures, nans
 
-    def end_step(self, figures: tuple[float, ...], nans: int) -> None:
-        """Record that the step in flight is finished."""
-        self.finished += 1
+    def end_step(self, figures: tuple[float, ...], nans: int, ended: Mark | None = None) -> None:
+        """Record that the host has ended its step; measure `data_s` if it was not reported.
+
+        Args:
+            figures, nans: from `pop_figures`.
+            ended: where the step ends on a device.
+        """
+        step = self.finished + 1
         now = time.monotonic_ns()
-        self.page.end(self.finished, self._begin_ns, now, figures, nans)
-        self._durations.append(now - (self._previous_end_ns or self._begin_ns))
+        previous = self._previous_end_ns
+        fetches = []
+        if previous and math.isnan(figures[_DATA_SECONDS]) and not nans >> _DATA_SECONDS & 1:
+            fetches = loader_time.fetches_since(previous)
+        if self._device is not None and ended is not None:
+            self._device.add(
+                QueuedStep(step, self._begin_ns, now, bool(previous), ended, figures, nans, fetches)
+            )
+            self._device.host_step = None
+        else:
+            self._durations.append(now - (previous or self._begin_ns))
+            if fetches:
+                seconds = loader_time.seconds_after(fetches, previous)
+                figures = (*figures[:_DATA_SECONDS], seconds, *figures[_DATA_SECONDS + 1 :])
+        self.finished = step
+        self.page.end(step, self._begin_ns, now, figures, nans)
         self._previous_end_ns = now
 
 

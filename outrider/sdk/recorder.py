@@ -68,8 +68,11 @@ class Recorder(threading.Thread):
                 info(f"a record of this rank was not written: {error}")
 
     def _record_due(self) -> RunRecord | None:
-        record = RunRecord(self._progress.finished, self._finished)
-        has_trained = bool(self._progress.durations()) and not self._copier.not_saved
+        progress = self._progress
+        record = RunRecord(
+            progress.finished if self._finished else progress.completed, self._finished
+        )
+        has_trained = progress.page.step >= 0 and not self._copier.not_saved
         is_due = self._identity.slot == 0 and has_trained and record != self._recorded
         return record if is_due else None
 

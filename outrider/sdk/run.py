@@ -10,15 +10,15 @@ import math
 import os
 import sys
 import time
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from types import TracebackType
 from typing import Any, Final
 
-from outrider.sdk import cells, launcher_notes, run_identity
+from outrider.sdk import cells, launcher_notes, loader_time, run_identity
 from outrider.sdk.archiver import Archiver
 from outrider.sdk.area import SharedFile
 from outrider.sdk.copier import Copier
-from outrider.sdk.device import device_of
+from outrider.sdk.device import CopyDevice, CpuDevice, Mark, device_of
 from outrider.sdk.device_steps import DeviceSteps
 from outrider.sdk.failures import SigtermListener, describe_failure
 from outrider.sdk.interrupts import DeferredInterrupt
@@ -54,6 +54,9 @@ _LOSS: Final = cells.FIGURES.index("loss")
 class Run:
     """One rank's run, made by `attach`.
 
+    Args:
+        trained: tensors that show the device of a job without attached models.
+
     Attributes:
         place: which rank of which job this is.
         plan: the job's options.
@@ -70,15 +73,15 @@ class Run:
         *,
         not_saved: str = "",
         peers: Mapping[str, tuple[int, str | None]] | None = None,
+        trained: Iterable[Any] = (),
     ) -> None:
         self.place = identity
         self.plan = options
         self._state = state
-        models = () if not_saved else state.models.values()
-        self._device = device_of(one for model in models for one in model.parameters())
+        self._device, not_saved = _find_device(state, trained, not_saved)
         source = "saved" if not_saved else _seed_source(state, options, identity.world)
         self._random = RandomGenerators(
-            options.seed or 0, identity.slot, source, self._device.first
+            options.seed or 0, identity.slot, source, None if not_saved else self._device.first
         )
         self._run_facts = run_identity.describe(identity.run, sys.argv, state.optimizers)
         self._states: RankStates | None = None
@@ -90,6 +93,10 @@ class Run:
         #: The optimizer was captured in a graph, whose replays call no hook.
         self._replays = False
         self._progress = Progress()
+        self._runs_behind = self._device.first is not None
+        if self._runs_behind:
+            self._progress.follow_device()
+        loader_time.install()
         self._step = Step(self)
         self._exception: BaseException | None = None
         self._closed = False
@@ -130,7 +137,9 @@ class Run:
         if identity.archive and identity.root is not None:
             self._archiver = Archiver(context, identity.root)
         self._snapshotter = Snapshotter(context, self._archiver.add if self._archiver else None)
-        self._side = SideThread(context, self._snapshotter, self._sigterm, peers or {})
+        self._side = SideThread(
+            context, self._snapshotter, self._sigterm, peers or {}, gpu_uuid=self._device.uuid()
+        )
         self._recorder: Recorder | None = None
         self._resumer: Resumer | None = None
         if identity.root is not None and self._states is not None:
@@ -160,6 +169,7 @@ class Run:
         self._replica_check: ReplicaCheck | None = None
         #: Copies after each step, while no other rank holds the same state.
         self._step_copier: StepCopier | None = None
+        self._had_step_copier = False
         #: The last recorded fingerprints, by step.
         self._held: dict[str, str] = {}
         self._proof = proof_of({})
@@ -171,7 +181,7 @@ class Run:
                 optimizer.before_change(self._before_optimizer)
                 for optimizer in state.optimizers.values()
             ]
-        self._progress.page.set_phase("init", time.monotonic_ns())
+        self._progress.set_phase("init", time.monotonic_ns())
         if self._random.reseeds:
             self._random.seed_all(0)
         if identity.run > 1:
@@ -262,6 +272,7 @@ class Run:
         if needed and copier is None and not (self._closed or self.not_saved):
             copier = StepCopier(self.copier)
             copier.start()
+            self._had_step_copier = True
             self._step_copier = copier
         elif not needed and copier is not None:
             self._step_copier = None
@@ -320,7 +331,7 @@ class Run:
             grad_norm: norm of the gradients.
             lr: learning rate; default: the optimizer's.
             tokens: processed by this rank.
-            data_s: seconds this rank waited for data; default: the time between two steps.
+            data_s: seconds this rank waited for data; default: the time in a `DataLoader`.
             compute_s: seconds of this rank's own work.
             wait_s: seconds this rank waited for others.
         """
@@ -343,7 +354,7 @@ class Run:
         if name == "train" and not self._progress.training:
             self._enter_train(now)
         else:
-            self._progress.page.set_phase(name, now)
+            self._progress.set_phase(name, now)
 
     def restore(self, *, after: int = -1, up_to: int = sys.maxsize) -> int | None:
         """Load the newest sound state, before the first step. All ranks call it.
@@ -384,6 +395,8 @@ class Run:
             saved = self._resumer.restore(facts, previous, range(after + 1, up_to + 1))
             if saved is None:
                 return None
+            if self._runs_behind:
+                self._device_steps.step_ended(saved.step, self._device.mark())
             on_disk = on_all_ranks(self._progress.restored_on_disk == saved.step, self.place.world)
         self._holders.expect(differ=self._ranks_differ())
         self._periodic.schedule_next(at_once=not on_disk)
@@ -451,7 +464,7 @@ class Run:
         self._closed = True
         limits = self.plan.limits
         failed = self._progress.failure is not None
-        self._progress.page.set_phase("end", time.monotonic_ns())
+        self._progress.end_run(time.monotonic_ns())
         for remove in self._hooks:
             remove()
         self.loop.close()
@@ -467,6 +480,7 @@ class Run:
             self.writer.join(self._replica_check, limits.patience_seconds)
         self._side.stop("exception" if failed else "end", limits.publish_seconds)
         self.writer.wait_for_torch()
+        self._device.close(limits.patience_seconds if failed else limits.publish_seconds)
         if self._archiver is not None:
             self._archiver.close(0 if failed else limits.archive_seconds)
         if self._states is not None:
@@ -574,10 +588,15 @@ class Run:
                     self._step_copier.before_optimizer()
                 self._mark_moving()
             figures, nans = progress.pop_figures(self._state.learning_rate)
+            ended = None
             if not self.copier.not_saved:
                 reported = nans >> _LOSS & 1 or not math.isnan(figures[_LOSS])
-                self._record_boundary(step, figures[_LOSS] if reported else None)
-            progress.end_step(figures, nans)
+                ended = self._record_boundary(step, figures[_LOSS] if reported else None)
+            if self._runs_behind:
+                progress.end_step(figures, nans, ended or self._device.mark())
+                progress.update()
+            else:
+                progress.end_step(figures, nans)
             if self._random.reseeds:
                 self._random.seed_all(step + 1)
             if not self.copier.not_saved and progress.boundary.step == step:
@@ -627,11 +646,14 @@ class Run:
                 check_fence(self.place.root, self.place.job, self.place.fence)
                 self._states.publish_node(range(step - 1, step + 2))
 
-    def _record_boundary(self, step: int, loss: float | None) -> None:
+    def _record_boundary(self, step: int, loss: float | None) -> Mark | None:
         """Record what a copy of this step needs and the next step changes.
 
         A step in which no optimizer ran leaves gradients that the next one needs and no copy has.
         Parameters and moments are still those of the step before, which remains the one to save.
+
+        Returns:
+            The end of a step that can be saved, on a device.
         """
         self._periodic.step_ended(loss)
         if loss is not None and (why := self._losses.add(step, loss)):
@@ -644,13 +666,17 @@ class Run:
         self._optimizer_ran = False
         if (end := self.loop.step_ended(step, can_be_saved=changed)) is not None:
             losses = tuple(self._losses.recent)
-            self._device_steps.step_ended(step)
+            ended = self._device.mark() if self._runs_behind else None
+            if ended is not None:
+                self._device_steps.step_ended(step, ended)
             self._progress.boundary = Boundary(step, *end, loss, losses, self._state.version())
-        elif step >= _STEPS_WITHOUT_OPTIMIZER and self._progress.boundary.step < 0:
+            return ended
+        if step >= _STEPS_WITHOUT_OPTIMIZER and self._progress.boundary.step < 0:
             warn_once(
                 "no optimizer",
                 f"nothing was saved yet: the attached optimizer has not run in {step + 1} steps",
             )
+        return None
 
     def _check_state(self, step: int) -> None:
         """Check after the first optimizer step whether the state can be saved.
@@ -712,7 +738,7 @@ class Run:
 
     def _mark_moving(self) -> None:
         self._progress.page.moving()
-        if self._step_copier is not None:
+        if self._had_step_copier:
             # After the mark: a copy that was launched until then may count as whole, also one that
             # the training thread has given up waiting for.
             self._device.order_after_copy()
@@ -771,6 +797,17 @@ class Run:
             "run": self._run_facts,
             "takes_any_rng": self.plan.leaves_random_open,
         }
+
+
+def _find_device(
+    state: TrainingState, trained: Iterable[Any], not_saved: str
+) -> tuple[CopyDevice, str]:
+    """Return the job's device and why its state is not saved; the host's steps stand in for it."""
+    try:
+        own = [one for model in state.models.values() for one in model.parameters()]
+        return device_of([*own, *trained]), not_saved
+    except SnapshotError as error:
+        return CpuDevice(), not_saved or str(error)
 
 
 def _seed_source(state: TrainingState, options: RunOptions, world: int) -> SeedSource:

@@ -25,7 +25,7 @@ from dataclasses import dataclass
 from typing import Any, Final, TypedDict
 
 from outrider.safe_paths import check_listener
-from outrider.sdk import cells, progress_page
+from outrider.sdk import cells, graph_captures, progress_page
 from outrider.sdk.area import LAST_CELLS, CopyArea, SharedFile
 from outrider.sdk.failures import PeerTimeout, SigtermListener, StallDetector
 from outrider.sdk.log import warn_once
@@ -107,6 +107,7 @@ class RankHello(TypedDict):
     fence: int
     copy_bytes: int
     gpu: int | None
+    gpu_uuid: str | None
     launch: str | None
     base: int | None
     snapshots: str | None
@@ -305,6 +306,7 @@ class SideThread(threading.Thread):
         sigterm: listener, installed before the thread starts.
         peers: `address:port` -> (rank, address of its node).
         end_process: ends the process with an exit code.
+        gpu_uuid: of the GPU that holds the model.
     """
 
     def __init__(
@@ -314,6 +316,8 @@ class SideThread(threading.Thread):
         sigterm: SigtermListener,
         peers: Mapping[str, tuple[int, str | None]],
         end_process: Callable[[int], None] = os._exit,
+        *,
+        gpu_uuid: str | None = None,
     ) -> None:
         super().__init__(name="outrider-side", daemon=True)
         self._identity = context.identity
@@ -324,6 +328,7 @@ class SideThread(threading.Thread):
         self._snapshotter = snapshotter
         self._sigterm = sigterm
         self._peers = peers
+        self._gpu_uuid = gpu_uuid
         self._end_process = end_process
         self.wake = threading.Event()
         self._stop_at = math.inf
@@ -427,6 +432,8 @@ class SideThread(threading.Thread):
         self._last_check = now
         if gap > self._limits.freeze_seconds:
             self._snapshotter.check_superseded()
+        self._progress.update()
+        self._copier.check_groups()
         self._check_sigterm(now)
         self._snapshotter.collect()
         self._snapshotter.report_writing(now)
@@ -465,6 +472,7 @@ class SideThread(threading.Thread):
             "fence": identity.fence,
             "copy_bytes": copy_bytes,
             "gpu": identity.gpu,
+            "gpu_uuid": self._gpu_uuid,
             "launch": identity.launch or None,
             "base": identity.base,
             "snapshots": str(identity.root) if identity.root else None,
@@ -589,18 +597,19 @@ class SideThread(threading.Thread):
 
     def _check_stall(self) -> None:
         progress = self._progress
+        step = progress.completed
         stalled = self._stall.stalled(
             now_ns=time.monotonic_ns(),
-            training=progress.training,
-            step=progress.finished,
+            training=progress.shows_training and not graph_captures.is_active(),
+            step=step,
             since_ns=progress.last_progress_ns,
             durations=progress.durations(),
         )
         if self._situation not in ("running", "stalled"):
             return
         self._situation = "stalled" if stalled else "running"
-        if stalled and self._stall_copied_step != progress.finished:
-            self._stall_copied_step = progress.finished
+        if stalled and self._stall_copied_step != step:
+            self._stall_copied_step = step
             self._copier.note_stall()
             self._snapshotter.copy("stall")
 
@@ -610,7 +619,7 @@ class SideThread(threading.Thread):
         snapshotter = self._snapshotter
         if self._hold_until is not None and not progress.released.is_set():
             communication = progress.failure is not None and progress.failure.communication
-            ordered = snapshotter.ordered_step >= progress.boundary.step >= 0
+            ordered = snapshotter.ordered_step >= self._copier.last_step >= 0
             if (
                 ordered
                 or not communication
@@ -619,7 +628,7 @@ class SideThread(threading.Thread):
                 progress.released.set()
         if self._sigterm_until is not None and self._sigterm.ends_process:
             progress.ending = now >= self._sigterm_until
-            saved = max(snapshotter.written, progress.restored_on_disk) >= progress.boundary.step
+            saved = max(snapshotter.written, progress.restored_on_disk) >= self._copier.last_step
             if saved or (now >= self._sigterm_until and snapshotter.finish_unordered(now)):
                 self._exit(EXIT_SIGTERM, "sigterm", "SIGTERM")
 

@@ -2,21 +2,27 @@
 
 The copy goes into memory of the node's agent or launcher, and survives the rank. It is made beside
 the next forward and backward pass, which only read parameters and moments; `before_optimizer` waits
-for its end, on CUDA on the device only. All waits together take at most `WAIT_SHARE` of the time,
+for its end, on a GPU for its launch only. All waits together take at most `WAIT_SHARE` of the time,
 and `_FIRST_SECONDS` more. A state that takes longer to copy is copied every 2, 4, 8, .. steps, and
 all ranks use the largest such interval, so that they have copies of the same steps.
+
+On a device a copy begins when the device has finished the step, so a step that hangs costs no older
+copy. A host that is ahead does not wait for that if a forward and a backward pass leave ample time
+for the copy. Otherwise it does. That costs nothing, and is not counted, while the device has work.
 """
 
 import contextlib
+import math
 import os
 import queue
 import threading
 import time
-from typing import Final
+from collections.abc import Callable
+from typing import Final, NamedTuple
 
 from outrider.sdk.area import EACH_STEP
 from outrider.sdk.copier import Copier
-from outrider.sdk.log import warn_once
+from outrider.sdk.log import info, warn_once
 from outrider.snapshots.errors import SnapshotError
 
 #: Largest share of the training's time that is spent waiting for copies.
@@ -26,8 +32,19 @@ _FIRST_SECONDS: Final = 2.0
 #: Longer than any copy takes.
 _CLOSE_SECONDS: Final = 60.0
 _INTERVAL_MAX: Final = 1024
+#: A copy that the optimizer does not wait for must fit this often into the passes before it.
+_MARGIN: Final = 2.0
+#: More steps than a device can be behind and still be copied.
+_REQUESTS_MAX: Final = 16
 #: Weight of the newest measurement in a moving average.
 _NEWEST: Final = 0.2
+
+
+class _Request(NamedTuple):
+    """`copying` is held until the optimizer may go on; an `Event` would cost the training more."""
+
+    step: int
+    copying: threading.Lock
 
 
 class StepCopier(threading.Thread):
@@ -41,10 +58,12 @@ class StepCopier(threading.Thread):
     def __init__(self, copier: Copier) -> None:
         super().__init__(name="outrider-copier", daemon=True)
         self._copier = copier
-        #: True: make a copy; False: end. An `Event` would cost the training thread more.
-        self._requests: queue.SimpleQueue[bool] = queue.SimpleQueue()
-        #: Held from a request until the optimizer may go on.
+        self._device = copier.steps.device
+        self._requests: queue.SimpleQueue[_Request | None] = queue.SimpleQueue()
+        #: That of the newest request.
         self._copying = threading.Lock()
+        self._is_closing = False
+        self._was_overtaken = False
         self._last_step: int | None = None
         self._steps = 0
         self.every = 1
@@ -75,8 +94,10 @@ class StepCopier(threading.Thread):
         self._steps += step - last
         every = self.every
         affordable = self._copy_seconds - self._free_seconds <= self._credit
-        if step // every > last // every and affordable and self._copying.acquire(False):
-            self._requests.put(True)
+        if step // every > last // every and affordable and self._requests.qsize() < _REQUESTS_MAX:
+            self._copying = threading.Lock()
+            self._copying.acquire()
+            self._requests.put(_Request(step, self._copying))
 
     def before_optimizer(self) -> None:
         """Wait for the copy that is being made; the optimizer is about to change the state."""
@@ -84,11 +105,27 @@ class StepCopier(threading.Thread):
         if self._has_waited:
             return
         self._has_waited = True
-        self._free_seconds = _average(self._free_seconds, now - self._began)
-        if self._copying.locked():
-            if self._copying.acquire(timeout=max(0.0, self._credit)):
-                self._copying.release()
+        copying = self._copying
+        if self._device.first is None:
+            self._free_seconds = _average(self._free_seconds, now - self._began)
+        elif copying.locked():
+            with contextlib.suppress(SnapshotError):  # the script finds a broken device itself
+                if self._may_go_ahead():
+                    return
+                patience = self._copier.patience_seconds()
+                if not self._device.mark().wait(patience, lambda: not copying.locked()):
+                    return
+            now = time.monotonic()
+        if copying.locked():
+            if copying.acquire(timeout=max(0.0, self._credit)):
+                copying.release()
             self._credit -= time.monotonic() - now
+
+    def _may_go_ahead(self) -> bool:
+        """Return whether the device has yet to begin passes that take far longer than a copy."""
+        steps = self._copier.steps
+        has_time = 0 < _MARGIN * self._copy_seconds < self._free_seconds and not self._was_overtaken
+        return has_time and steps.can_be_left and not steps.settled()
 
     # For any thread.
 
@@ -114,7 +151,8 @@ class StepCopier(threading.Thread):
 
         A thread that is inside torch when the interpreter ends aborts the process.
         """
-        self._requests.put(False)
+        self._is_closing = True
+        self._requests.put(None)
         self.join(_CLOSE_SECONDS)
 
     def run(self) -> None:
@@ -122,13 +160,11 @@ class StepCopier(threading.Thread):
         # Waking a batch thread never takes the processor from the training thread: see sched(7).
         with contextlib.suppress(OSError, AttributeError):
             os.sched_setscheduler(0, os.SCHED_BATCH, os.sched_param(0))
-        while self._requests.get():
-            began = time.monotonic()
+        while (request := self._requests.get()) is not None:
             held = contextlib.ExitStack()
-            held.callback(self._copying.release)
+            held.callback(request.copying.release)
             try:
-                self._copier.copy_after_step(EACH_STEP, held.close)
-                self._copy_seconds = _average(self._copy_seconds, time.monotonic() - began)
+                self._copy(request.step, held.close)
             except SnapshotError as error:
                 warn_once(
                     "each step", f"no copy of each step, so a restart may lose steps: {error}"
@@ -137,6 +173,20 @@ class StepCopier(threading.Thread):
                 warn_once("each step", f"error in copying, training goes on: {error!r}")
             finally:
                 held.close()
+
+    def _copy(self, step: int, on_launched: Callable[[], None]) -> None:
+        steps = self._copier.steps
+        if not steps.wait_for(step, math.inf, lambda: self._is_closing):
+            return
+        began = time.monotonic()
+        label = self._copier.copy_after_step(step, EACH_STEP, on_launched)
+        if label is not None or self._device.first is None:
+            self._copy_seconds = _average(self._copy_seconds, time.monotonic() - began)
+        elif not self._was_overtaken:
+            self._was_overtaken = True
+            info(f"the device left step {step} before it was copied: the host waits for copies")
+        if math.isfinite(free := steps.free_seconds()):
+            self._free_seconds = _average(self._free_seconds, free)
 
 
 def _average(before: float, value: float) -> float:

@@ -1,5 +1,6 @@
 """Small tools of the simulated device's tests."""
 
+import logging
 import threading
 import time
 from collections import Counter
@@ -30,6 +31,15 @@ def eventually(condition: Callable[[], object]) -> None:
     """Wait for another thread. The test's process is ended if that takes for ever."""
     while not condition():
         time.sleep(0.001)
+
+
+def log_lines() -> list[str]:
+    """Return a list that gets the SDK's warnings."""
+    lines: list[str] = []
+    handler = logging.Handler(logging.WARNING)
+    handler.emit = lambda record: lines.append(record.getMessage())
+    logging.getLogger("outrider").addHandler(handler)
+    return lines
 
 
 def causes(waits: Counter[HostWait], thread: str = "MainThread") -> Counter[str]:

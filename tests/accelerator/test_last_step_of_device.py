@@ -1,20 +1,26 @@
 """A copy holds the step that the device has finished, wherever the host is."""
 
+import math
 import os
-import random
+import threading
 from pathlib import Path
 
 import pytest
 import torch
 import torch.distributed as dist
-from device_steps import DEVICE, eventually
+from device_steps import DEVICE, causes, eventually, in_thread
+from sdk_schedules import plain, play_seeds
 
 import outrider
 from drills.accelerator import BACKEND, control
-from drills.accelerator.schedule import Schedule
-from outrider.sdk.copier import StateChangingError
+from drills.accelerator.runtime import RUNTIME
+from drills.accelerator.watchdog import ErrorHandling
+from outrider.sdk import step_copier
+from outrider.sdk.area import EACH_STEP
+from outrider.sdk.device_steps import DeviceSteps
 from outrider.sdk.settings import Limits, RankIdentity, RunOptions
 from outrider.snapshots.errors import SnapshotError
+from outrider.snapshots.replicas import Holders
 from outrider.snapshots.shard import read_shard
 
 pytestmark = pytest.mark.real
@@ -23,7 +29,9 @@ pytestmark = pytest.mark.real
 class Job:
     """One rank with collectives, batch statistics, a scheduler and counts of steps on the host."""
 
-    def __init__(self, folder: Path, stall_seconds: float = 3600.0, **options) -> None:
+    def __init__(
+        self, folder: Path, stall_seconds: float = 3600.0, save_every=None, **options
+    ) -> None:
         if not dist.is_initialized():
             dist.init_process_group(BACKEND, store=dist.HashStore(), rank=0, world_size=1)
         control.limit_launch_queue(10**6)
@@ -39,7 +47,9 @@ class Job:
             optimizer=self.optimizer,
             scheduler=self.scheduler,
             place=RankIdentity(job="j", root=folder),
-            plan=RunOptions(limits=Limits(stall_seconds=stall_seconds)),
+            plan=RunOptions(
+                save_every_steps=save_every, limits=Limits(stall_seconds=stall_seconds)
+            ),
         )
         self.run.restore()
 
@@ -55,17 +65,30 @@ class Job:
             self.scheduler.step()
             in_the_end()
 
+    def copy_each_step(self) -> None:
+        """Begin copies after each step, which the host's passes leave ample time for."""
+        step_copier._FIRST_SECONDS = 600.0
+        self.run.copier.steps.free_seconds = lambda: 3600.0
+        self.run._has_keeper = lambda: True
+        self.run._on_compared(Holders(step=0, first=(0,), copied=frozenset({0}), every=1))
+
+    def calm_steps(self, count: int) -> None:
+        """Make steps, and wait for the copy of each."""
+        for _ in range(count):
+            self.step()
+            eventually(lambda: self.run.copier.newest(self.run.finished))
+
+    def halves(self) -> list:
+        area = self.run.copier.area
+        return [self.read(one) for one in reversed(area.whole())]
+
     def copy(self, seconds: float = 5.0):
         """Return step and state of a copy that is made as the side thread makes it."""
-        label = self.run.copier.copy("test", seconds=seconds)
+        return self.read(self.run.copier.copy("test", seconds=seconds))
+
+    def read(self, label):
         tree = read_shard(self.run.copier.area.view(label)).tree
-        return label.step, _plain({key: tree[key] for key in ("model", "optimizer", "scheduler")})
-
-
-def _plain(tree):
-    if isinstance(tree, dict):
-        return {key: _plain(one) for key, one in tree.items()}
-    return tree.tolist() if isinstance(tree, torch.Tensor) else tree
+        return label.step, plain({key: tree[key] for key in ("model", "optimizer", "scheduler")})
 
 
 def undisturbed(folder: Path, steps: int):
@@ -94,32 +117,139 @@ def test_the_step_before_a_hang_is_copied_wherever_the_host_is(tmp_path: Path, a
     assert copies == [expected]
 
 
-def test_no_schedule_of_host_and_device_gives_a_wrong_copy(tmp_path: Path) -> None:
+def test_no_schedule_of_host_device_copier_abort_and_kill_leaves_a_wrong_copy(tmp_path) -> None:
+    counts, wrong = play_seeds(range(60), tmp_path)
+    assert wrong == []
+    assert not counts["hangs without their last step"]
+    assert all(counts[name] >= 5 for name in ("copies behind the host", "aborts", "kills", "hangs"))
+
+
+def test_the_schedules_find_a_step_that_is_trusted_wrongly(tmp_path: Path) -> None:
+    DeviceSteps.trusts = lambda *_: True
+    assert play_seeds(range(20), tmp_path)[1]
+
+
+@pytest.mark.parametrize("ahead", [1, 3])
+def test_a_hang_costs_no_copy_of_an_earlier_step_and_no_wait(tmp_path: Path, ahead: int) -> None:
     expected = undisturbed(tmp_path, 9)
-    behind = 0
-    for seed in range(40):
-        chance = random.Random(seed)
-        job = Job(tmp_path / str(seed))
-        copies = []
-
-        def perhaps_copy(job=job, chance=chance, copies=copies) -> None:
-            if chance.random() < 0.4:
-                try:
-                    copies.append((job.copy(seconds=0.02), job.run.finished))
-                except StateChangingError:
-                    return
-
-        with job.run:
+    job = Job(tmp_path)
+    job.copy_each_step()
+    job.calm_steps(9)
+    dist.group.WORLD.communicator.is_cut = True
+    with control.counting_waits() as waits:
+        for _ in range(ahead):
             job.step()
-            with Schedule(seed, steps_ahead=seed % 4) as schedule:
-                for _ in range(8):
-                    job.step(perhaps_copy)
-                    schedule.step_ended()
-                    perhaps_copy()
-        for copy, finished in copies:
-            assert copy == expected[copy[0]], f"seed {seed}"
-            behind += copy[0] < finished
-    assert behind >= 20
+    assert job.copy() == expected[8]
+    assert job.halves() == expected[7:]
+    assert causes(waits) == {}
+
+
+def test_each_step_is_copied_when_a_device_catches_up(tmp_path: Path) -> None:
+    expected = undisturbed(tmp_path, 12)
+    job = Job(tmp_path)
+    job.copy_each_step()
+    job.calm_steps(9)
+    holds = []
+    for _ in range(3):
+        holds.append(control.Hold())
+        job.step()
+    for step, hold in enumerate(holds, 9):
+        hold.release()
+        eventually(lambda step=step: job.run.copier.newest(step))
+        assert job.halves() == expected[step - 1 : step + 1]
+
+
+def test_a_host_whose_device_has_overtaken_a_copy_waits_for_the_next(tmp_path: Path) -> None:
+    expected = undisturbed(tmp_path, 14)
+    job = Job(tmp_path)
+    job.copy_each_step()
+    job.calm_steps(9)
+    with job.run.copier._lock:
+        with control.Hold():
+            job.step()
+            job.step()
+        torch.accelerator.synchronize()
+    eventually(lambda: job.run.copier.newest(10))
+    assert job.halves() == [expected[8], expected[10]]
+    hold = control.Hold()
+    job.step()
+    waiting = in_thread(lambda: eventually(lambda: "polling" in causes(RUNTIME.waits.copy())))
+    waiting.add_done_callback(lambda _: hold.release())
+    job.step()
+    assert waiting.done()
+    job.calm_steps(1)
+    assert job.halves() == expected[12:]
+
+
+def test_the_optimizer_follows_a_copy_that_the_host_has_not_waited_for(tmp_path: Path) -> None:
+    """The wait ends just after the copier has found the state unchanged."""
+    expected = undisturbed(tmp_path, 3)
+    job = Job(tmp_path)
+    job.copy_each_step()
+    job.calm_steps(2)
+    (stream,) = job.run._device._streams.values()
+    checked, moved = threading.Event(), threading.Event()
+    copy = job.run.copier.copy_after_step
+    job.run.copier.copy_after_step = lambda step, cause, launched: copy(
+        step, cause, lambda: (checked.set(), moved.wait(), launched())
+    )
+    with control.Hold(stream._stream):
+        job.step()
+        checked.wait()
+        job.run._step_copier._credit = 0.0
+        job.run._step_copier._copy_seconds = 10**6  # so the next step is not copied
+        job.step()
+        moved.set()
+        control.settle()
+    eventually(lambda: job.run.copier.newest(2))
+    assert job.halves()[-1] == expected[2]
+
+
+def test_a_copy_on_order_also_serves_as_the_copy_of_its_step(tmp_path: Path) -> None:
+    job = Job(tmp_path)
+    job.step()
+    job.copy()
+    job.run.copier.copy_after_step(0, EACH_STEP, lambda: None)
+    job.run.copier.drop()
+    assert job.run.copier.newest().step == 0
+
+
+def test_the_step_before_is_copied_while_a_periodic_snapshot_waits_for_a_hang(tmp_path) -> None:
+    expected = undisturbed(tmp_path, 6)
+    job = Job(tmp_path, save_every=6)
+    for _ in range(5):
+        job.step()
+
+    def copy_in_hang():
+        eventually(lambda: "polling" in causes(RUNTIME.waits.copy()))
+        try:
+            return job.copy()
+        finally:
+            hold.release()
+
+    torch.accelerator.synchronize()
+    hold = control.Hold()
+    copied = in_thread(copy_in_hang)
+    job.step()
+    assert copied.result() == expected[4]
+    assert job.halves() == expected[4:]
+
+
+def test_a_step_that_the_watchdog_has_let_end_without_a_stall_is_not_copied(tmp_path) -> None:
+    expected = undisturbed(tmp_path, 3)
+    job = Job(tmp_path)
+    job.copy_each_step()
+    job.calm_steps(3)
+    group = dist.group.WORLD
+    group.communicator.is_cut = True
+    job.step()
+    group.watchdog._handling = ErrorHandling.ABORT
+    group.watchdog.check(math.inf)
+    torch.accelerator.synchronize()
+    with pytest.raises(SnapshotError, match="ended after a stall or an error"):
+        job.copy()
+    job.run.end()
+    assert job.halves() == expected[1:]
 
 
 @pytest.mark.parametrize("ahead", [1, 3])

@@ -1,7 +1,7 @@
 """The SDK's device code, unchanged, on the simulated device."""
 
+import functools
 import gc
-import logging
 import os
 import threading
 from pathlib import Path
@@ -10,7 +10,7 @@ from types import SimpleNamespace
 import pytest
 import torch
 import torch.distributed as dist
-from device_steps import DEVICE, causes, eventually, in_thread
+from device_steps import DEVICE, causes, eventually, in_thread, log_lines
 
 import outrider
 from drills.accelerator import BACKEND, BACKEND_WITH_CPU, control
@@ -28,14 +28,6 @@ pytestmark = pytest.mark.real
 THIRD = f"{DEVICE}:3"
 
 
-def log_lines() -> list[str]:
-    lines: list[str] = []
-    handler = logging.Handler(logging.WARNING)
-    handler.emit = lambda record: lines.append(record.getMessage())
-    logging.getLogger("outrider").addHandler(handler)
-    return lines
-
-
 def target_in(area: CopyArea, number: int = 0) -> torch.Tensor:
     return torch.frombuffer(area.memory, dtype=torch.float32, count=2, offset=4096 + 8 * number)
 
@@ -51,11 +43,11 @@ def test_a_step_is_settled_when_the_device_of_the_tensors_has_finished_it() -> N
     weight = torch.zeros(2, device=THIRD)
     device = device_of([torch.zeros(1), weight])
     with control.Hold(torch.accelerator.current_stream(3)):
-        device.step_ended()
+        ended = device.mark()
         control.settle()
-        assert not in_thread(device.settled).result()
+        assert not in_thread(ended.has_passed).result()
     control.settle()
-    assert in_thread(device.settled).result()
+    assert in_thread(ended.has_passed).result()
     assert control.contexts() == {3}
 
 
@@ -67,7 +59,7 @@ def test_a_copy_lies_between_two_steps_on_all_devices_under_any_schedule() -> No
         with Schedule(step), control.counting_waits() as waits:
             for one in weights:
                 one.fill_(-1).fill_(step)
-            device.step_ended()
+            assert in_thread(functools.partial(device.mark().wait, 300)).result()
             in_thread(lambda: device.launch(pairs)).result()
             device.order_after_copy()
             for one in weights:
@@ -112,7 +104,7 @@ def test_without_pinned_memory_the_training_and_the_copies_go_on() -> None:
     area = CopyArea.private(1 << 16)
     device.prepare(area)
     weight.add_(1)
-    device.step_ended()
+    assert device.mark().wait(300)
     device.launch([(target_in(area), weight)])
     device.finish()
     assert target_in(area).tolist() == [2, 2]
@@ -122,9 +114,10 @@ def test_without_pinned_memory_the_training_and_the_copies_go_on() -> None:
 def test_a_sticky_error_is_an_error_of_the_snapshot() -> None:
     weight = torch.ones(2, device=DEVICE)
     device, area = prepared(weight)
+    ended = device.mark()
     control.fail()
     control.settle()
-    for call in (device.settled, lambda: device.launch([(target_in(area), weight)])):
+    for call in (ended.has_passed, lambda: device.launch([(target_in(area), weight)])):
         with pytest.raises(SnapshotError, match=r"cannot be read: .*illegal address"):
             call()
 
@@ -169,7 +162,7 @@ def test_a_device_that_is_not_understood_is_watched_and_one_line_says_so(tmp_pat
             step()
     assert run.finished == 2
     assert len(lines) == 1, lines
-    assert "watched, not saved" in lines[0] and "the model is on simulated" in lines[0]
+    assert "watched, not saved: the model is on simulated" in lines[0]
     assert not list(tmp_path.rglob("*.safetensors"))
 
 

@@ -186,7 +186,8 @@ def test_agent_reads_steps_phases_and_figures(job, agent, tmp_path):
     )
     cell = reader.trainer()
     assert (cell.phase, cell.open, cell.motion & 1) == ("train", -1, 0)
-    assert cell.loss > 0 and cell.lr == pytest.approx(0.0005) and cell.data_s > 0
+    assert cell.loss > 0 and cell.lr == pytest.approx(0.0005)
+    assert cell.data_s is None, "the time between two steps need not be a loader's"
     one.run.phase("eval")
     assert reader.trainer().phase == "eval"
     one.train(1)

@@ -1,0 +1,63 @@
+"""Measure how long a thread waits for batches of PyTorch's data loaders.
+
+The time between two steps says nothing about that: a script that prints its loss there waits for
+its GPU. The method is replaced in its class, once; torchdata's loader calls it too.
+"""
+
+import collections
+import functools
+import sys
+import threading
+import time
+from typing import Any, Final
+
+#: More batches than gradients are accumulated over.
+_FETCHES_MAX: Final = 1024
+
+#: Begin and end of a fetch, in monotonic nanoseconds.
+Fetch = tuple[int, int]
+
+
+class _Thread(threading.local):
+    def __init__(self) -> None:
+        self.fetches: collections.deque[Fetch] = collections.deque(maxlen=_FETCHES_MAX)
+
+
+_thread = _Thread()
+
+
+def install() -> None:
+    """Begin to measure, if the script has loaded torch."""
+    module = sys.modules.get("torch.utils.data.dataloader")
+    if (kind := getattr(module, "_BaseDataLoaderIter", None)) is not None:
+        _wrap(kind)
+
+
+def fetches_since(since_ns: int) -> list[Fetch]:
+    """Return this thread's fetches, the newest first, without those inside another one."""
+    found: list[Fetch] = []
+    for fetch in reversed(_thread.fetches):
+        if fetch[1] <= since_ns:
+            break
+        if not found or fetch[1] <= found[-1][0]:
+            found.append(fetch)
+    return found
+
+
+def seconds_after(fetches: list[Fetch], since_ns: int) -> float:
+    """Return how much of the fetches' time lies after a moment."""
+    return sum(end - max(begin, since_ns) for begin, end in fetches if end > since_ns) * 1e-9
+
+
+@functools.cache
+def _wrap(kind: Any) -> None:
+    plain = kind.__next__
+
+    @functools.wraps(plain)
+    def fetch(iterator: Any) -> Any:
+        begin = time.monotonic_ns()
+        batch = plain(iterator)
+        _thread.fetches.append((begin, time.monotonic_ns()))
+        return batch
+
+    kind.__next__ = fetch
