@@ -6,6 +6,7 @@ Faults: `gpu.*`. Cost: one page of about 100 kB per interval. Privileges: none.
 Source: `outrider/parsers/dcgm.py`; the exporter's counters file is `deploy/dcgm-counters.csv`.
 """
 
+import math
 from typing import ClassVar
 
 from collectors.runtime.gpu_inventory import GpuInventory, GpuNames, normalize_pci
@@ -22,7 +23,7 @@ from collectors.runtime.types import (
     Readings,
 )
 from outrider.config.collectors import CollectorsSection
-from outrider.parsers.dcgm import GpuLabels, gpu_labels, gpu_measure
+from outrider.parsers.dcgm import REASONS, GpuLabels, gpu_labels, gpu_measure
 from outrider.parsers.exposition import BadSampleError, ExpositionReader
 from outrider.signals import Signal, SignalData
 
@@ -31,7 +32,7 @@ FETCH_SECONDS = 5.0
 #: Share of invalid lines above which the whole page is rejected.
 BAD_SHARE_MAX = 0.5
 #: Measures in the data of a `gpu_state` signal.
-_STATE = ("temp_c", "power_w", "power_limit_w", "util", "sm_mhz", "sm_mhz_max")
+_STATE = ("temp_c", "memory_temp_c", "power_w", "power_limit_w", "util", "sm_mhz", "sm_mhz_max")
 #: Measure -> (kind of signal and, for ECC, its scope; key in the signal's data).
 _KINDS: dict[str, tuple[str, str]] = {
     "remap_corrected": ("row_remap", "corrected"),
@@ -169,7 +170,15 @@ class Dcgm(Collector):
 
     def _gpu_signals(self, key: str, page: GpuPage, now: float) -> list[Signal]:
         subject = self._subject(page)
-        state = {name: total for name in _STATE if (total := page.total(name)) is not None}
+        state: SignalData = {
+            name: total for name in _STATE if (total := page.total(name)) is not None
+        }
+        if masks := [
+            int(one) for one in page.values.get("throttle", {}).values() if math.isfinite(one)
+        ]:
+            state["throttle"] = [
+                name for bit, name in REASONS.items() if any(one & bit for one in masks)
+            ]
         signals = [self.signal(now, "gpu_state", data=state, **subject)] if state else []
         groups: dict[str, dict[str, float]] = {}
         for measure, (kind, name) in _KINDS.items():

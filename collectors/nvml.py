@@ -9,35 +9,30 @@ Source: NVIDIA's NVML API reference.
 
 import contextlib
 import ctypes
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from typing import Any, ClassVar
 
 from collectors.runtime.gpu_inventory import GpuInventory, GpuNames, InstalledGpu, normalize_pci
+from collectors.runtime.nvlink_fabric import fabric_problems, read_fabric
 from collectors.runtime.types import (
     CallTracker,
     ChangeFilter,
     Collector,
     CollectorContext,
     CollectorError,
+    LocalRank,
     MetricSample,
     NotSupported,
     Outcome,
+    RankUpdate,
     Readings,
 )
+from outrider.parsers.dcgm import REASONS
 from outrider.signals import Signal
 
 #: Most NVLinks of a GPU today (NVML_NVLINK_MAX_LINKS includes future ones).
 LINKS_MAX = 18
-#: Bits of the clocks event reasons that mean a slower GPU (nvml.h); idle and settings are excluded.
-REASONS = {
-    0x4: "sw_power_cap",
-    0x8: "hw_slowdown",
-    0x10: "sync_boost",
-    0x20: "sw_thermal",
-    0x40: "hw_thermal",
-    0x80: "power_brake",
-}
 #: (scope, kind, where) -> arguments of nvmlDeviceGetMemoryErrorCounter.
 _ECC = {
     (scope, kind, where): (kind_number, scope_number, where_number)
@@ -48,6 +43,23 @@ _ECC = {
 #: Field identifiers of the error totals over all NVLinks.
 _LINK_TOTALS = {38: "crc", 45: "crc", 52: "replay", 59: "recovery"}
 _RECOVERY_ACTION = 230
+_MEMORY_TEMPERATURE = 82
+#: From Blackwell on, a link has these fields in place of the counters: received packets with errors
+#: and symbol errors, recoveries after which it was declared down, and all recoveries.
+_LINK_FIELDS = {208: "crc", 221: "crc", 214: "down", 215: "recovery"}
+#: NVML's errors that say nothing against the GPU: of the call, the caller or the installation.
+_HARMLESS = frozenset({2, 3, 4, 7, 13, 17, 18, 19, 20, 21, 22, 25, 26, 27})
+_ERRORS = {
+    8: "insufficient_power",
+    10: "timeout",
+    11: "irq_issue",
+    14: "corrupted_inforom",
+    16: "reset_required",
+    29: "invalid_state",
+    999: "unknown",
+}
+_RESET_REQUIRED = 16
+_GPU_NOT_FOUND = 28
 #: Error counters of one NVLink: name -> counter numbers, which are added up.
 _LINK_COUNTERS = {"replay": (0,), "recovery": (1,), "crc": (2, 3)}
 _RETIREMENT_CAUSES = {0: "single_bit", 1: "double_bit"}
@@ -58,11 +70,14 @@ _STATE = (
     "sm_mhz",
     "sm_mhz_max",
     "temp_c",
+    "memory_temp_c",
     "power_w",
     "power_limit_w",
     "util",
     "throttle",
     "recovery_action",
+    "fabric",
+    "error",
 )
 _ROWS = ("corrected", "uncorrected", "pending", "failed")
 
@@ -80,6 +95,7 @@ class GpuReading:
     """One GPU at one moment. Units are in the names; None: not supported or not readable."""
 
     temp_c: int | None = None
+    memory_temp_c: int | None = None
     power_w: float | None = None
     power_limit_w: float | None = None
     util: int | None = None
@@ -100,7 +116,15 @@ class GpuReading:
     pcie: dict[str, int] = field(default_factory=dict)
     recovery_action: int | None = None
     fabric_state: int | None = None
+    #: What is wrong with the fabric.
+    fabric: list[str] | None = None
     processes: list[int] | None = None
+    #: Pid -> bytes of the GPU's memory that it uses.
+    process_bytes: dict[int, int] = field(default_factory=dict)
+    #: Link -> its counts, where they are fields.
+    link_fields: dict[int, dict[str, int]] = field(default_factory=dict)
+    #: NVML's error, if the GPU needs a reset or gives nothing else.
+    error: str | None = None
 
 
 class NvmlReader:
@@ -129,7 +153,10 @@ class NvmlReader:
             pynvml.NVML_ERROR_GPU_IS_LOST,
             pynvml.NVML_ERROR_NOT_FOUND,
             pynvml.NVML_ERROR_UNINITIALIZED,
+            _GPU_NOT_FOUND,
         )
+        #: Errors since the reading of a GPU began, except harmless ones.
+        self._errors: list[int] = []
         self._events: Any = None
 
     def count(self) -> int:
@@ -161,6 +188,7 @@ class NvmlReader:
         handle = self._handles[index]
         query = self._query
         reading = GpuReading()
+        self._errors = []
         reading.temp_c = query(nvml.nvmlDeviceGetTemperature, handle, nvml.NVML_TEMPERATURE_GPU)
         reading.power_w = _from_milli(query(nvml.nvmlDeviceGetPowerUsage, handle))
         reading.power_limit_w = _from_milli(query(nvml.nvmlDeviceGetEnforcedPowerLimit, handle))
@@ -182,6 +210,13 @@ class NvmlReader:
         processes = query(nvml.nvmlDeviceGetComputeRunningProcesses, handle)
         if processes is not None:
             reading.processes = [int(process.pid) for process in processes]
+            reading.process_bytes = {int(one.pid): one.usedGpuMemory or 0 for one in processes}
+        # Healthy GPUs answer a single call with an unknown error now and then.
+        gauges = (reading.temp_c, reading.power_w, reading.util, reading.sm_mhz)
+        if _RESET_REQUIRED in self._errors:
+            reading.error = _ERRORS[_RESET_REQUIRED]
+        elif self._errors and all(one is None for one in gauges):
+            reading.error = _ERRORS.get(self._errors[0], f"error_{self._errors[0]}")
         return reading
 
     def link_errors(self, index: int, link: int) -> dict[str, int]:
@@ -247,16 +282,31 @@ class NvmlReader:
             reading.links += 1
             if not active:
                 reading.links_down.append(link)
-        fields = [*_LINK_TOTALS, _RECOVERY_ACTION]
-        for value in self._query(nvml.nvmlDeviceGetFieldValues, handle, fields) or ():
-            if value.nvmlReturn != 0:
-                continue
-            number = int(value.value.ullVal) & 0xFFFFFFFFFFFFFFFF
-            if value.fieldId == _RECOVERY_ACTION:
+        for field_id, _, number in self._fields(
+            handle, [*_LINK_TOTALS, _RECOVERY_ACTION, _MEMORY_TEMPERATURE]
+        ):
+            if field_id == _RECOVERY_ACTION:
                 reading.recovery_action = number & 0xFFFFFFFF
+            elif field_id == _MEMORY_TEMPERATURE:
+                reading.memory_temp_c = number & 0xFFFFFFFF or None
             else:
-                name = _LINK_TOTALS[value.fieldId]
+                name = _LINK_TOTALS[field_id]
                 reading.totals[name] = reading.totals.get(name, 0) + number
+        if reading.totals or not reading.links:
+            return
+        wanted = [(field_id, link) for link in range(reading.links) for field_id in _LINK_FIELDS]
+        for field_id, link, number in self._fields(handle, wanted):
+            name = _LINK_FIELDS[field_id]
+            for counts in (reading.totals, reading.link_fields.setdefault(link, {})):
+                counts[name] = counts.get(name, 0) + number
+
+    def _fields(self, handle: Any, wanted: Sequence[object]) -> list[tuple[int, int, int]]:
+        """Return identifier, scope and value of the fields that the GPU has."""
+        return [
+            (one.fieldId, one.scopeId, int(one.value.ullVal) & 0xFFFFFFFFFFFFFFFF)
+            for one in self._query(self._nvml.nvmlDeviceGetFieldValues, handle, wanted) or ()
+            if one.nvmlReturn == 0
+        ]
 
     def _read_pcie(self, reading: GpuReading, handle: Any) -> None:
         nvml = self._nvml
@@ -270,20 +320,19 @@ class NvmlReader:
             value = self._query(function, handle)
             if value is not None:
                 reading.pcie[name] = int(value)
-        reading.fabric_state = self._query(self._fabric_state, handle)
-
-    def _fabric_state(self, handle: Any) -> int:
-        info = self._nvml.c_nvmlGpuFabricInfo_t()
-        self._nvml.nvmlDeviceGetGpuFabricInfo(handle, ctypes.byref(info))
-        return int(info.state)
+        if (fabric := read_fabric(nvml, handle, self._query)) is not None:
+            reading.fabric_state = fabric.state
+            reading.fabric = fabric_problems(fabric)
 
     def _query(self, function: Callable[..., Any], *arguments: Any) -> Any:
-        """Call NVML; return None if this GPU or driver does not support the call."""
+        """Call NVML; return None if the call fails or is not supported."""
         try:
             return function(*arguments)
         except self._nvml.NVMLError as error:
-            if getattr(error, "value", None) in self._lost:
+            if error.value in self._lost:
                 raise GpuLostError(str(error)) from None
+            if error.value not in _HARMLESS:
+                self._errors.append(error.value)
             return None
 
 
@@ -320,6 +369,10 @@ class Nvml(Collector):
         self._links_down: dict[int, tuple[int, list[int]]] = {}
         self._read_at = float("-inf")
         self._samples: list[MetricSample] = []
+        self._ranks: list[LocalRank] = []
+
+    def on_update(self, update: RankUpdate) -> None:
+        self._ranks = update.ranks
 
     @classmethod
     def preload(cls) -> None:
@@ -393,6 +446,8 @@ class Nvml(Collector):
         samples: list[MetricSample] = []
         answering = 0
         lost = []
+        #: Pid -> the most memory that it has on one GPU, and that GPU.
+        homes: dict[int, tuple[int, str]] = {}
         for index, gpu in self._gpus.items():
             self.track_call("NVML readings", gpu=index, uuid=gpu.uuid, pci=gpu.pci)
             try:
@@ -404,6 +459,9 @@ class Nvml(Collector):
                 continue
             answering += 1
             samples += gpu_samples(gpu, reading)
+            for pid, size in reading.process_bytes.items():
+                homes[pid] = max(homes.get(pid, (0, "")), (size, gpu.uuid))
+        signals += self._rank_signals({pid: uuid for pid, (_, uuid) in homes.items()}, now)
         self.track_call("nvmlDeviceGetCount")
         shown = reader.count()
         seen = min(answering, shown)
@@ -415,9 +473,24 @@ class Nvml(Collector):
             self._samples.append(MetricSample("outrider_gpus_expected", float(expected)))
         return signals
 
+    def _rank_signals(self, uuids: dict[int, str], now: float) -> list[Signal]:
+        """Report the GPUs of ranks whose SDK does not name them. `uuids`: by pid."""
+        signals = []
+        for job in sorted(
+            {one.job for one in self._ranks if not one.gpu_uuid and one.pid in uuids}
+        ):
+            pairs = sorted(
+                (one.rank, uuid)
+                for one in self._ranks
+                if one.job == job and (uuid := one.gpu_uuid or uuids.get(one.pid))
+            )
+            signals.append(self.signal(now, "rank_gpus", job=job, data={"uuids": pairs}))
+        found = [(one.job, one.data) for one in signals]
+        return signals if self._changes.is_due("ranks", found, now) else []
+
     def _count_signals(self, seen: int, lost: list[str], now: float) -> list[Signal]:
         expected = self._expected()
-        if seen >= expected and not self._changes.is_due("count", seen, now):
+        if not self._changes.is_due("count", seen, now) and seen >= expected:
             return []
         data: dict[str, object] = {"expected": expected}
         if lost:
@@ -467,11 +540,13 @@ class Nvml(Collector):
         for link in range(reading.links):
             key = (gpu.gpu, link)
             before = self._links.get(key)
-            if changed or before is None:
+            if reading.link_fields:
+                values = dict(reading.link_fields.get(link, {}))
+            elif changed or before is None:
                 values = reader.link_errors(gpu.gpu, link)
             else:
                 values = {name: value for name, value in before.items() if name != "down"}
-            values["down"] = int(link in reading.links_down)
+            values["down"] = values.get("down", 0) + (link in reading.links_down)
             self._links[key] = values
             if before is None and not any(values.values()):
                 continue
@@ -500,6 +575,7 @@ def gpu_samples(gpu: InstalledGpu, reading: GpuReading) -> list[MetricSample]:
     labels = {"gpu": str(gpu.gpu), "uuid": gpu.uuid}
     values: dict[str, float | None] = {
         "temperature_celsius": reading.temp_c,
+        "memory_temperature_celsius": reading.memory_temp_c,
         "power_watts": reading.power_w,
         "power_limit_watts": reading.power_limit_w,
         "utilization_ratio": reading.util / 100 if reading.util is not None else None,
@@ -515,6 +591,7 @@ def gpu_samples(gpu: InstalledGpu, reading: GpuReading) -> list[MetricSample]:
         "pcie_generation_max": reading.pcie.get("gen_max"),
         "recovery_action": reading.recovery_action,
         "fabric_state": reading.fabric_state,
+        "fabric_healthy": None if reading.fabric is None else not reading.fabric,
         "processes": len(reading.processes) if reading.processes is not None else None,
     }
     samples = [

@@ -38,6 +38,7 @@ from collectors.runtime.types import (
     Outcome,
     Readings,
 )
+from outrider.parsers.ports import counter_measure
 from outrider.signals import Signal
 
 STATE_SECONDS = 2.0
@@ -49,15 +50,18 @@ COUNTERS_MAX = 96
 #: metrics page only. Corrected blocks are excluded: on a fast link (PAM4) they grow all the time.
 _ERROR_COUNTER = re.compile(
     r"^(?!fec_corrected).*(?:err|discard|drop|downed|recover|pause|wait|timeout|seq|symbol"
-    r"|integrity|overrun|cnp|ecn|nak|crc|fec|carrier|out_of_buffer)"
+    r"|integrity|overrun|cnp|ecn|nak|crc|fec|carrier|out_of_buffer|_exceeded|_retransmits"
+    r"|adp_retrans$|unresponsive|impaired)"
 )
 #: Driver statistics that concern the link. Those of single queues are useless and numerous.
 _LINK_STATISTIC = re.compile(
-    r"_phy$|pause|^link_down|discards|out_of_buffer|symbol|^rx_pcs|fec|ecn|module_"
+    r"^(?!(?:rx|tx|ch)\d+_)"
+    r".*?(?:_phy$|pause|^link_down|discards|out_of_buffer|symbol|^rx_pcs|fec|ecn|module_)"
 )
 # The same names and paths come at every reading.
 _is_error = functools.lru_cache(maxsize=1024)(_ERROR_COUNTER.search)
 _is_of_link = functools.lru_cache(maxsize=16_384)(_LINK_STATISTIC.search)
+_measure = functools.lru_cache(maxsize=1024)(counter_measure)
 _path = functools.lru_cache(maxsize=256)(Path)
 _RATE = re.compile(r"([\d.]+) Gb/sec")
 
@@ -107,7 +111,13 @@ def find_ports(context: CollectorContext) -> dict[tuple[str, str], PortLocation]
         configured = interface in context.section.interfaces or interface in context.nics
         if interface not in rdma_interfaces and (configured or os.path.exists(device)):
             ports[interface, "1"] = PortLocation(None, interface, _path(device))
-    return ports
+    # Virtual functions are handed to pods and machines; their link is the physical function's.
+    named = {*context.section.interfaces, *context.nics}
+    return {
+        key: one
+        for key, one in ports.items()
+        if key[0] in named or not os.path.exists(f"{one.device}/physfn")
+    }
 
 
 class LinkChange(NamedTuple):
@@ -214,6 +224,8 @@ class _Port:
     port: str
     folder: Path | None
     interface: str = ""
+    #: The card's folder on its bus, which stays if the port moves; empty: unknown.
+    card: str = ""
     state: PortState | None = None
     fec: Fec | None = None
     #: Whether its error counters grew at the last reading.
@@ -303,11 +315,16 @@ class Ports(Collector):
         return states
 
     def _update_ports(self, now: float) -> list[Signal]:
-        """Add new devices, and report removed ones as down."""
+        """Add new devices, and report those that have gone as down or as moved."""
         found = self._discover()
         removed = (self._ports.keys() - found.keys()) & self._in_use
         state = PortState(False, None, "the device was removed")
-        signals = [self._link_signal(self._ports[key], state, key, now) for key in sorted(removed)]
+        signals = [
+            self.signal(now, "link", nic=key[0], port=key[1], data={"state": "moved"})
+            if self._has_moved(self._ports[key])
+            else self._link_signal(self._ports[key], state, key, now)
+            for key in sorted(removed)
+        ]
         self._in_use -= removed
         if found.keys() != self._ports.keys():
             self._folders.close()
@@ -315,10 +332,24 @@ class Ports(Collector):
         self._changes.retain(set(found) | {(*key, "counters") for key in found})
         return signals
 
+    def _has_moved(self, port: _Port) -> bool:
+        """Return whether a port that has gone is in another network namespace, such as a pod's."""
+        section = self.context.section
+        is_rdma = port.folder is not None
+        if (
+            is_rdma
+            and read_text(f"{section.sysfs_root}/module/ib_core/parameters/netns_mode") == "Y"
+        ):
+            return False  # all namespaces see all RDMA devices
+        if port.card:
+            return os.path.exists(f"{port.card}/driver")
+        return not (is_rdma or port.nic in section.interfaces or port.nic in self.context.nics)
+
     def _discover(self) -> dict[tuple[str, str], _Port]:
         """Return the ports that exist now; known ones keep their state."""
         return {
-            key: self._ports.get(key) or _Port(*key, location.folder, location.interface)
+            key: self._ports.get(key)
+            or _Port(*key, location.folder, location.interface, _card(location.device))
             for key, location in find_ports(self.context).items()
         }
 
@@ -369,6 +400,8 @@ class Ports(Collector):
         with contextlib.suppress(OSError):
             for _ in range(64):
                 for change in parse_links(self._socket.recv(65536)):
+                    if not os.path.exists(f"{self._net}/{change.name}"):
+                        continue  # it is set down before it moves; `_update_ports` says which
                     for key, port in self._ports.items():
                         if port.interface == change.name and port.folder is None:
                             rate = port.state.rate_gbps if port.state and change.up else None
@@ -391,7 +424,7 @@ class Ports(Collector):
                     self.signal(now, "port_counters", nic=port.nic, port=port.port, data=errors)
                 )
             port.errors_grew = errors_grew
-            for name, value in list(values.items())[:COUNTERS_MAX]:
+            for name, value in _most_useful(values):
                 labels = {"nic": port.nic, "port": port.port, "counter": name}
                 samples.append(MetricSample("outrider_port_events_total", float(value), labels))
             samples += _fec_samples(port)
@@ -441,6 +474,17 @@ class Ports(Collector):
                     MetricSample("outrider_port_rate_bytes_per_second", rate, port.labels)
                 )
         return samples
+
+
+def _most_useful(values: dict[str, int]) -> list[tuple[str, int]]:
+    """Return the counters for the metrics page; of too many, first those that rules use."""
+    if len(values) <= COUNTERS_MAX:
+        return list(values.items())
+    return sorted(values.items(), key=lambda one: _measure(one[0]) is None)[:COUNTERS_MAX]
+
+
+def _card(device: Path) -> str:
+    return os.path.realpath(device) if device.is_symlink() else ""
 
 
 def _fec_samples(port: _Port) -> list[MetricSample]:

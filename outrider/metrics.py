@@ -231,6 +231,7 @@ _GPUS: Final = (
         _GPU,
         {
             "outrider_gpu_temperature_celsius": "Temperature of the GPU.",
+            "outrider_gpu_memory_temperature_celsius": "Temperature of the GPU's memory.",
             "outrider_gpu_power_watts": "Power drawn.",
             "outrider_gpu_power_limit_watts": "Power limit in force.",
             "outrider_gpu_utilization_ratio": "Share of time with a kernel on the GPU.",
@@ -246,6 +247,7 @@ _GPUS: Final = (
             "outrider_gpu_pcie_generation_max": "PCIe generation possible.",
             "outrider_gpu_recovery_action": "NVML's recovery action; 0: none.",
             "outrider_gpu_fabric_state": "NVML's fabric state; 3: complete.",
+            "outrider_gpu_fabric_healthy": "1 if NVML reports nothing wrong with the fabric.",
             "outrider_gpu_processes": "Processes that compute on the GPU.",
         },
     ),
@@ -265,7 +267,7 @@ _GPUS: Final = (
         {
             "outrider_gpu_remapped_rows": "Rows: corrected, uncorrected; pending, failed.",
             "outrider_gpu_retired_pages": "Retired memory pages: single_bit, double_bit.",
-            "outrider_gpu_nvlink_errors_total": "NVLink errors: replay, recovery, crc.",
+            "outrider_gpu_nvlink_errors_total": "NVLink errors: replay, recovery, crc, down.",
         },
     ),
 )

@@ -12,6 +12,7 @@ from detectors.core.rules.domains import DomainRule
 from detectors.core.rules.exits import ExitRule
 from detectors.core.rules.gpu_driver_hangs import GpuDriverRule
 from detectors.core.rules.gpu_health import GpuHealthRule
+from detectors.core.rules.gpu_status import GpuStatusRule
 from detectors.core.rules.gpu_xids import GpuXidRule
 from detectors.core.rules.hang import HangRule
 from detectors.core.rules.heartbeats import HeartbeatRule
@@ -72,6 +73,7 @@ def add_rules(
             xids,
             driver,
             health,
+            GpuStatusRule(context),
             links,
             storage,
             host,

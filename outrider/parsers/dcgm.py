@@ -40,6 +40,7 @@ _DCGM: Final[dict[str, str]] = {
     "DCGM_FI_DEV_NVLINK_CRC_DATA_ERROR_COUNT_TOTAL": "nvlink_crc",
     "DCGM_FI_DEV_NVLINK_REPLAY_ERROR_COUNT_TOTAL": "nvlink_replay",
     "DCGM_FI_DEV_NVLINK_RECOVERY_ERROR_COUNT_TOTAL": "nvlink_recovery",
+    "DCGM_FI_DEV_NVLINK_COUNT_LINK_RECOVERY_EVENTS": "nvlink_recovery",
     "DCGM_FI_DEV_PCIE_REPLAY_COUNTER": "pcie_replay",
     "DCGM_FI_DEV_PCIE_LINK_WIDTH": "pcie_width",
     "DCGM_FI_DEV_PCIE_MAX_LINK_WIDTH": "pcie_width_max",
@@ -59,6 +60,7 @@ _OUTRIDER: Final[dict[str, tuple[str, str | None, float]]] = {
     "outrider_gpu_ecc_errors_lifetime_total": ("ecc_life_", "kind", 1.0),
     "outrider_gpu_remapped_rows": ("remap_", "kind", 1.0),
     "outrider_gpu_temperature_celsius": ("temp_c", None, 1.0),
+    "outrider_gpu_memory_temperature_celsius": ("memory_temp_c", None, 1.0),
     "outrider_gpu_power_watts": ("power_w", None, 1.0),
     "outrider_gpu_power_limit_watts": ("power_limit_w", None, 1.0),
     "outrider_gpu_utilization_ratio": ("util", None, 100.0),
@@ -82,6 +84,15 @@ _RENAMED: Final = {
 HARDWARE_THERMAL_BIT: Final = 0x40
 POWER_BRAKE_BIT: Final = 0x80
 SLOWDOWN_BIT: Final = 0x08
+#: All reasons that mean a slower GPU; idle and settings are excluded.
+REASONS: Final = {
+    0x4: "sw_power_cap",
+    SLOWDOWN_BIT: "hw_slowdown",
+    0x10: "sync_boost",
+    0x20: "sw_thermal",
+    HARDWARE_THERMAL_BIT: "hw_thermal",
+    POWER_BRAKE_BIT: "power_brake",
+}
 
 
 @dataclass(frozen=True, slots=True)

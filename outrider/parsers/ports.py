@@ -3,7 +3,8 @@
 The exporters are node_exporter and Outrider's agent. `raw_lane` counts errors before correction,
 which are normal on a fast link. Sources: node_exporter's collectors `infiniband`, `ethtool`,
 `netdev`, `netclass`, `pcidevice`, `edac`, `filesystem`, `vmstat`, `boottime`; Linux
-`Documentation/ABI/stable/sysfs-class-infiniband`; mlx5 ethtool counters; `outrider.metrics`.
+`Documentation/ABI/stable/sysfs-class-infiniband`; mlx5 ethtool counters; the `hw_counters` of
+mlx5, bnxt_re and EFA; `outrider.metrics`.
 """
 
 import re
@@ -30,8 +31,25 @@ _COUNTERS: Final[dict[str, str]] = {
     "port_rcv_data": "received",
     "port_data_received_bytes": "received",
     "local_ack_timeout_err": "ack_timeouts",
+    "to_retransmits": "ack_timeouts",
+    "retrans_timeout_events": "ack_timeouts",
     "packet_seq_err": "sequence_errors",
-    "out_of_sequence": "sequence_errors",
+    "implied_nak_seq_err": "sequence_errors",
+    "roce_adp_retrans": "sequence_errors",
+    "seq_err_naks_rcvd": "sequence_errors",
+    "out_of_sequence": "reordered",  # adaptive routing does that on purpose
+    "rnr_nak_retry_err": "not_ready",
+    "rnr_naks_rcvd": "not_ready",
+    "req_transport_retries_exceeded": "failed_requests",
+    "req_cqe_error": "failed_requests",
+    "max_retry_exceeded": "failed_requests",
+    "rdma_read_wr_err": "failed_requests",
+    "rdma_write_wr_err": "failed_requests",
+    "unresponsive_remote_events": "bad_connections",
+    "impaired_remote_conn_events": "bad_connections",
+    "rx_drops": "receive_discards",
+    "rx_roce_discards": "receive_discards",
+    "rx_roce_errors": "receive_errors",
     "np_cnp_packets_sent": "cnp_sent",
     "rp_cnp_handled": "cnp_handled",
     "carrier_changes": "carrier_changes",

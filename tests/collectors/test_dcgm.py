@@ -128,3 +128,13 @@ def test_not_supported_without_address(tmp_path: Path) -> None:
         CallTracker(),
     ).supported()
     assert isinstance(absent, NotSupported)
+
+
+def test_reports_memory_temperature_and_throttle_reasons(bench: Bench, monkeypatch) -> None:
+    page = "".join(
+        f'DCGM_FI_DEV_{name}{{gpu="0",UUID="GPU-a"}} {value}\n'
+        for name, value in (("MEMORY_TEMP", 97), ("CLOCKS_EVENT_REASONS", 0x49))
+    )
+    monkeypatch.setattr(module.HttpFetcher, "get", lambda *_: page)
+    (state,) = bench.read()
+    assert state.data == {"memory_temp_c": 97, "throttle": ["hw_slowdown", "hw_thermal"]}

@@ -9,8 +9,19 @@ from support.emulated_node import FakeGpus, build_library
 
 from collectors.nvml import Nvml
 from collectors.runtime.gpu_inventory import GpuInventory
-from collectors.runtime.types import CallTracker, CollectorContext, NotSupported, Outcome, Readings
+from collectors.runtime.types import (
+    CallTracker,
+    CollectorContext,
+    LocalRank,
+    NotSupported,
+    Outcome,
+    RankUpdate,
+    Readings,
+)
+from detectors.core.engine import Engine
 from outrider.config.collectors import CollectorsSection
+from outrider.config.policy import Policy
+from outrider.fleet import Fleet, Node
 from outrider.signals import Signal
 
 pytestmark = pytest.mark.skipif(shutil.which("cc") is None, reason="no C compiler")
@@ -202,10 +213,95 @@ def test_not_supported_without_library_and_expected_gpus(tmp_path: Path) -> None
     assert isinstance(absent, NotSupported) and "none.so" in absent.reason
 
 
-@pytest.mark.parametrize("code", [4, 16, 999], ids=["no permission", "reset required", "unknown"])
-def test_failing_gpu_does_not_affect_others(bench: Bench, code: int) -> None:
-    bench.read()
+def judged(bench: Bench, readings: int, engine: Engine | None = None) -> set[tuple]:
+    """Return fault, GPU and response of what a witness suspects after so many readings."""
+    engine = engine or Engine(Fleet(nodes=(Node(node="n1", gpus=8),)), Policy(), "w", ("w",))
+    for _ in range(readings):
+        for signal in bench.read():
+            engine.observe(signal, bench.now)
+        engine.advance(bench.now + 2)
+    return {
+        (one.fault, one.subject.gpu, one.response)
+        for one in engine.suspicions.by_key.values()
+        if one.verdict == "faulty" and one.fault.startswith(("gpu.", "node.fabric"))
+    }
+
+
+@pytest.fixture
+def engine(bench: Bench) -> Engine:
+    made = Engine(Fleet(nodes=(Node(node="n1", gpus=8),)), Policy(), "w", ("w",))
+    assert judged(bench, 1, made) == set()
+    return made
+
+
+@pytest.mark.parametrize(
+    ("code", "readings", "fault"),
+    [
+        (4, 5, None),
+        (16, 1, "gpu.other"),
+        (999, 2, None),
+        (999, 3, "gpu.other"),
+        (28, 2, "gpu.missing"),
+    ],
+)
+def test_a_gpu_that_answers_with_errors_is_a_fault(
+    bench: Bench, engine: Engine, code: int, readings: int, fault: str | None
+) -> None:
     bench.gpus.set(3, broken=code)
-    states = bench.of(bench.read(), "gpu_state")
-    assert [signal.gpu for signal in states] == [0, 1, 2, 4, 5, 6, 7]
-    assert not any(UUID in key for key in bench.page)
+    assert {one[0] for one in judged(bench, readings, engine)} == {fault} - {None}
+    assert {key[1] for key in bench.page if key[0] == "outrider_gpu_power_watts"} == set("0124567")
+    bench.gpus.set(3, broken=0)
+    assert judged(bench, 2, engine) == set()
+
+
+#: All four flags of the health mask are false, and the configuration is correct.
+HEALTHY_MASK = 0x1AA
+
+
+@pytest.mark.parametrize(
+    ("values", "readings", "found"),
+    [
+        ({}, 40, None),
+        ({"fabric__state": 0}, 40, None),
+        ({"fabric__mask": 0x19A, "fabric__summary": 2}, 3, ("gpu.nvlink", 3, "page")),
+        ({"fabric__mask": 0x1A9, "fabric__version": 2}, 3, ("gpu.nvlink", 3, "page")),
+        ({"fabric__mask": 0x4AA}, 3, ("gpu.nvlink", 3, "page")),
+        ({"fabric__status": 999, "fabric__version": 1}, 3, ("gpu.nvlink", 3, "page")),
+        ({"fabric__mask": 0x1A6}, 2, None),
+        ({"fabric__state": 2}, 20, None),
+        ({"fabric__state": 2}, 32, ("node.fabric", None, "page")),
+    ],
+)
+def test_the_fabric_is_judged(
+    bench: Bench, values: dict, readings: int, found: tuple | None
+) -> None:
+    bench.gpus.set_count(4)
+    bench.gpus.set(fabric__state=3, fabric__mask=HEALTHY_MASK, fabric__summary=1)
+    bench.gpus.set(3, **values)
+    assert judged(bench, readings) == {found} - {None}
+
+
+def test_reads_the_link_counters_of_blackwell(bench: Bench) -> None:
+    bench.gpus.set(blackwell=1, field208=0, field214=0, field215=0, field221=0)
+    bench.read()
+    bench.gpus.set(2, field215__7=4, field214__7=1, field221__7=30)
+    before, after = bench.of(bench.read(), "nvlink")
+    assert (after.gpu, after.link, after.data) == (2, 7, {"crc": 30, "down": 1, "recovery": 4})
+    assert not any(before.data.values()) and not bench.of(bench.read(), "nvlink")
+
+
+def test_a_slow_gpu_with_hot_memory_is_a_matter_of_heat(bench: Bench) -> None:
+    bench.gpus.set(field82=60)
+    bench.gpus.set(3, field82=99, sm_mhz=1000)
+    assert judged(bench, 4) == {("gpu.thermal", 3, "page")}
+    assert bench.page["outrider_gpu_memory_temperature_celsius", "3", UUID] == 99
+
+
+def test_a_rank_that_names_no_gpu_is_on_the_one_where_it_has_most_memory(bench: Bench) -> None:
+    bench.gpus.set(0, pid=77, pid_memory=500 << 20)
+    bench.gpus.set(3, pid=77, pid_memory=60 << 30)
+    rank = LocalRank(job="j1", rank=9, slot=9, attempt=1, pid=77)
+    bench.collector.on_update(RankUpdate(ranks=[rank]))
+    (signal,) = bench.of(bench.read(), "rank_gpus")
+    assert (signal.job, signal.data) == ("j1", {"uuids": [(9, UUID)]})
+    assert not bench.of(bench.read(), "rank_gpus")

@@ -11,11 +11,14 @@ from pathlib import Path
 
 import pytest
 
-from collectors.ports import Ports, parse_ib_state, parse_links
+from collectors.ports import Ports, _is_of_link, parse_ib_state, parse_links
 from collectors.runtime.ethtool import read_statistics
 from collectors.runtime.files import CounterFolders
 from collectors.runtime.types import CallTracker, CollectorContext, NotSupported, Outcome, Readings
+from detectors.core.engine import Engine
 from outrider.config.collectors import CollectorsSection
+from outrider.config.policy import Policy
+from outrider.fleet import Fleet, Node
 
 
 class Tree:
@@ -273,3 +276,96 @@ def test_counters_that_stay_open_follow_their_files(tmp_path: Path) -> None:
         sender.sendto(b"", ("127.0.0.1", 9))
     assert folders.read("/sys/class/net/lo/statistics")["tx_packets"] > before
     folders.close()
+
+
+def with_card(tree: Tree, folder: str) -> Path:
+    """Make a device's `device` a link to a card with a driver, as the kernel has it."""
+    card = tree.root / "devices/pci0000:00/0000:00:01.0"
+    card.parent.mkdir(parents=True)
+    (tree.root / folder / "device").rename(card)
+    (tree.root / folder / "device").symlink_to(card)
+    (card / "driver").mkdir()
+    return card
+
+
+def collector(tree: Tree) -> Ports:
+    section = CollectorsSection(sysfs_root=str(tree.root))
+    return Ports(
+        CollectorContext(node="n1", boot="b", state_dir="/", section=section), CallTracker()
+    )
+
+
+@pytest.mark.parametrize(
+    ("folder", "shares_rdma", "has_driver", "state"),
+    [
+        ("class/net/eth0", "Y", True, "moved"),
+        ("class/net/eth0", "Y", False, "down"),
+        ("class/infiniband/mlx5_0", "N", True, "moved"),
+        ("class/infiniband/mlx5_0", "Y", True, "down"),
+    ],
+)
+def test_a_card_that_moves_into_a_pod_is_not_down(
+    tmp_path: Path, folder: str, shares_rdma: str, has_driver: bool, state: str
+) -> None:
+    tree = Tree(tmp_path)
+    card = with_card(tree, folder)
+    (parameters := tmp_path / "module/ib_core/parameters").mkdir(parents=True)
+    (parameters / "netns_mode").write_text(shares_rdma)
+    made = collector(tree)
+    made.read(0.0)
+    shutil.rmtree(tmp_path / folder)
+    if not has_driver:
+        (card / "driver").rmdir()
+    assert [one[1] for one in links(made.read(2.0))] == [state]
+    made.close()
+
+
+def test_a_virtual_function_is_not_watched(tmp_path: Path) -> None:
+    tree = Tree(tmp_path)
+    (with_card(tree, "class/net/eth0") / "physfn").mkdir()
+    made = collector(tree)
+    assert {one[0] for one in links(made.read(0.0))} == {"mlx5_0", "mlx5_1"}
+    made.close()
+
+
+@pytest.mark.parametrize(
+    "name",
+    [
+        *("local_ack_timeout_err", "packet_seq_err", "rnr_nak_retry_err", "req_cqe_error"),
+        *("roce_adp_retrans", "rx_drops", "retrans_timeout_events", "unresponsive_remote_events"),
+        *("impaired_remote_conn_events", "rdma_write_wr_err", "max_retry_exceeded"),
+        *("to_retransmits", "rx_roce_errors", "rx_roce_discards"),
+    ],
+)
+def test_a_transport_counter_that_keeps_growing_pages(tree: Tree, ports: Ports, name: str) -> None:
+    assert responses(tree, ports, name, ["mlx5_1"], readings=9) == {("mlx5_1", "page")}
+
+
+def responses(tree: Tree, ports: Ports, name: str, nics: list[str], readings: int) -> set[tuple]:
+    engine = Engine(Fleet(nodes=(Node(node="n1"),)), Policy(), "w", ("w",))
+    for turn in range(readings):
+        for nic in nics:
+            tree.count(nic, "hw_counters", **{name: 5000 * turn})
+        for signal in ports.read(10.0 * turn).signals:
+            engine.observe(signal, 10.0 * turn)
+    return {(one.subject.nic, one.response) for one in engine.suspicions.by_key.values()}
+
+
+def test_the_retries_after_a_peers_death_do_not_page(tree: Tree, ports: Ports) -> None:
+    found = responses(tree, ports, "local_ack_timeout_err", ["mlx5_1"], readings=5)
+    assert found == {("mlx5_1", "watch")}
+
+
+def test_packets_out_of_order_are_no_fault(tree: Tree, ports: Ports) -> None:
+    assert responses(tree, ports, "out_of_sequence", ["mlx5_1"], readings=9) == set()
+
+
+def test_counters_of_queues_do_not_push_out_those_that_rules_use(tree: Tree, ports: Ports) -> None:
+    assert not _is_of_link("rx0_ecn_mark") and _is_of_link("rx_ecn_mark")
+    tree.count("mlx5_0", "counters", **{f"other_{number}": 0 for number in range(100)})
+    shown = {
+        one.labels.get("counter")
+        for one in ports.read(0.0).samples
+        if one.labels.get("nic") == "mlx5_0"
+    }
+    assert "local_ack_timeout_err" in shown

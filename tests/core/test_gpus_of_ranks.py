@@ -37,3 +37,23 @@ def test_a_hung_rank_is_shown_with_its_own_gpu(uuids: bool, names: tuple) -> Non
     cluster.run(32)
     subject = cluster.changes("confirmed")[0].subject
     assert (subject.rank, subject.gpu, subject.uuid) == (6, *names)
+
+
+@pytest.mark.parametrize(
+    ("gpu", "status", "is_replaced"),
+    [
+        (5, {"error": "reset_required"}, True),
+        (5, {"fabric": ["route_unhealthy"]}, True),
+        (5, {"fabric": ["degraded_bandwidth"]}, False),
+        (1, {"error": "reset_required"}, False),
+    ],
+)
+def test_a_stall_confirms_its_own_gpu_that_cannot_work(
+    gpu: int, status: dict, is_replaced: bool
+) -> None:
+    cluster = half_of_each_node(uuids=True)
+    cluster.stepping = False
+    for _ in range(4):
+        cluster.signal("gpu_state", node="n2", gpu=gpu, source="nvml", data=status)
+        cluster.run(10)
+    assert ("quarantine" in {one.action for one in cluster.actions()}) is is_replaced

@@ -100,5 +100,6 @@ def test_every_gpu_series_of_the_agent_is_known() -> None:
         "outrider_gpu_pcie_generation",
         "outrider_gpu_pcie_generation_max",
         "outrider_gpu_fabric_state",
+        "outrider_gpu_fabric_healthy",
         "outrider_gpu_processes",
     }

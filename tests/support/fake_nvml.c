@@ -5,6 +5,8 @@
  * answers GPU_IS_LOST), `hang` 1 (calls on the GPU do not return while it is set), `broken` CODE (calls
  * return that code), `xid` CODE with `xid_serial` N (an event, reported once for each new N). `init`
  * CODE is the return value of nvmlInit. A name that is not in the file is NOT_SUPPORTED.
+ * `fieldF` is field F, `fieldF.S` that of scope S. `blackwell` 1: links have no error counters.
+ * `fabric.version` is the newest version of the fabric's record that the driver knows (default 3).
  * Prototypes: NVIDIA's public NVML API reference.
  */
 #include <stdio.h>
@@ -19,6 +21,7 @@
 #define INSUFFICIENT_SIZE 7
 #define TIMEOUT 10
 #define LOST 15
+#define VERSION_MISMATCH 25
 #define GPUS 16
 #define ABSENT -9223372036854775807LL
 
@@ -184,6 +187,7 @@ int nvmlDeviceGetNvLinkErrorCounter(Gpu *gpu, unsigned link, unsigned kind, unsi
     char name[64];
     int code = state(gpu);
     if (code || kind > 3) return code ? code : INVALID;
+    if (of(gpu, "blackwell") == 1) return NOT_SUPPORTED;
     snprintf(name, sizeof name, "nvlink%u.%s", link, names[kind]);
     *out = of(gpu, name) == ABSENT ? 0 : (unsigned long long)of(gpu, name);
     return OK;
@@ -206,6 +210,7 @@ int nvmlDeviceGetComputeRunningProcesses_v3(Gpu *gpu, unsigned *count, Process *
     if (!out || !*count) { *count = 1; return INSUFFICIENT_SIZE; }
     memset(out, 0, sizeof *out);
     out->pid = pid;
+    wide(gpu, "pid_memory", &out->memory);
     *count = 1;
     return OK;
 }
@@ -223,12 +228,49 @@ int nvmlDeviceGetFieldValues(Gpu *gpu, int count, Field *fields) {
     for (int i = 0; i < count; i++) {
         char name[64];
         long long value;
-        snprintf(name, sizeof name, "field%u", fields[i].field);
+        snprintf(name, sizeof name, "field%u.%u", fields[i].field, fields[i].scope);
         value = of(gpu, name);
+        snprintf(name, sizeof name, "field%u", fields[i].field);
+        if (value == ABSENT) value = of(gpu, name);
+        if (of(gpu, "blackwell") == 1 && fields[i].field >= 32 && fields[i].field <= 59) value = ABSENT;
         fields[i].code = value == ABSENT ? NOT_SUPPORTED : OK;
         fields[i].type = 1;
         fields[i].value.wide = value == ABSENT ? 0 : (unsigned long long)value;
     }
+    return OK;
+}
+typedef struct {
+    unsigned char cluster[16];
+    int status;
+    unsigned clique;
+    unsigned char state;
+} FabricV1;
+typedef struct {
+    unsigned version;
+    unsigned char cluster[16];
+    int status;
+    unsigned clique;
+    unsigned char state;
+    unsigned mask;
+    unsigned char summary; /* from version 3 on */
+} Fabric;
+int nvmlDeviceGetGpuFabricInfo(Gpu *gpu, FabricV1 *out) {
+    unsigned value = 0;
+    int code = number(gpu, "fabric.state", &value);
+    out->state = (unsigned char)value;
+    number(gpu, "fabric.status", (unsigned *)&out->status);
+    return code;
+}
+int nvmlDeviceGetGpuFabricInfoV(Gpu *gpu, Fabric *out) {
+    unsigned value = 0, newest = 3, summary = 0;
+    int code = number(gpu, "fabric.state", &value);
+    number(gpu, "fabric.version", &newest);
+    if (code) return code;
+    if ((out->version != 0x02000024 && out->version != 0x03000028) || out->version >> 24 > newest) return VERSION_MISMATCH;
+    out->state = (unsigned char)value;
+    number(gpu, "fabric.status", (unsigned *)&out->status);
+    number(gpu, "fabric.mask", &out->mask);
+    if (out->version >> 24 == 3 && !number(gpu, "fabric.summary", &summary)) out->summary = (unsigned char)summary;
     return OK;
 }
 int nvmlEventSetCreate(void **out) { *out = gpus; return OK; }

@@ -21,6 +21,18 @@ ERROR_RATES: Final = {
     # for hours (IEEE 802.3: a frame loss below 1e-10); a link that trains has some.
     "uncorrectable": (10.0, "blocks beyond correction (lost packets)"),
 }
+#: Counters of the RDMA transport -> growth per second that is too much, and what is counted. The
+#: limit of time-outs is NVSentinel's; no vendor publishes the others.
+TRANSPORT_RATES: Final = {
+    "ack_timeouts": (1.0, "transport time-outs"),
+    "sequence_errors": (100.0, "packets sent again"),
+    "not_ready": (100.0, "sends that their receiver was not ready for"),
+    "failed_requests": (0.0, "requests that failed"),
+    "bad_connections": (0.0, "unresponsive or impaired connections"),
+}
+#: They count for the whole path, and the peers of a node that died have them until their retries
+#: are used up, for about half a minute. So they page only if they go on for this long.
+TRANSPORT_SECONDS: Final = 60.0
 #: Fast links always show some raw errors: a port has its own only so far above the others' median.
 TIMES_OTHERS: Final = 5.0
 #: Symbol errors an hour that InfiniBand still calls good.
@@ -40,7 +52,7 @@ PAUSES_PER_SECOND: Final = 1000.0
 DISCARDS_PER_SECOND: Final = 10.0
 #: Measure -> growth per second that is too much.
 _LIMITS: Final = {
-    **{measure: limit for measure, (limit, _) in ERROR_RATES.items()},
+    **{measure: limit for measure, (limit, _) in (ERROR_RATES | TRANSPORT_RATES).items()},
     "pause_sent": PAUSES_PER_SECOND,
     "pause_received": PAUSES_PER_SECOND,
     "receive_discards": DISCARDS_PER_SECOND,
@@ -89,6 +101,8 @@ class PortCounters:
         #: Rates that were too high once, in a finished record: (port, counter) -> (when no further
         #: reading is to be expected, measure, rate, when it was read).
         self._unfinished: dict[tuple[Port, str], tuple[float, str, float, float]] = {}
+        #: (port, counter of the transport) -> since when it grows too fast.
+        self._retrying: dict[tuple[Port, str], float] = {}
         self._fabric_due = float("inf")
         #: When `advance` has something to do.
         self.due = float("inf")
@@ -190,10 +204,14 @@ class PortCounters:
         rate = growth / seconds
         if rate <= limit:
             port.too_fast.pop(name, None)
+            self._retrying.pop((port, name), None)
             if growth:
                 self._some_errors(port, name, measure, count, now)
             return
         port.too_fast[name] = port.too_fast.get(name, 0) + 1
+        if measure in TRANSPORT_RATES:
+            self._transport(port, name, measure, rate, now)
+            return
         if port.too_fast[name] >= 2 or seconds >= LONG_READING_SECONDS:
             self._too_fast(port, name, measure, rate, now)
         elif not self._table.suspicions.thresholds.is_ongoing:
@@ -241,6 +259,17 @@ class PortCounters:
             repair="check_link" if narrow else None,
             lasts=COUNTED_SECONDS,
         )
+
+    def _transport(self, port: Port, name: str, measure: str, rate: float, now: float) -> None:
+        """Judge a rate of the transport that is too high."""
+        since = self._retrying.setdefault((port, name), now)
+        if port.too_fast[name] < 2 or rate < TIMES_OTHERS * self._median(port, name, now):
+            return
+        text = (
+            f"{port.name} has {rate:.1f} {TRANSPORT_RATES[measure][1]} a second: {name}; its link, "
+            "the path or a peer may be the cause"
+        )
+        self._errors(port, name, text, now, None if now - since >= TRANSPORT_SECONDS else "watch")
 
     def _some_errors(self, port: Port, name: str, measure: str, count: float, now: float) -> None:
         """Show errors that a healthy link does not have and that are too few for a page."""

@@ -1,0 +1,146 @@
+"""What NVML says of a GPU in words: an error in place of its gauges, and its NVLink fabric.
+
+Either pages when it lasts. If the GPU cannot work with it, a stall of its job is the second layer.
+"""
+
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass
+from typing import Final
+
+from detectors.core.rules.base import Handler, Rule, RuleContext
+from detectors.core.state import Gpu, JobState
+from outrider.incidents import Evidence, Verdict, confirmation
+from outrider.signals import GpuStatePayload, Signal, Subject
+
+#: A suspicion ends by itself this long after its last reading.
+LASTS_SECONDS: Final = 900.0
+#: After a boot the fabric manager needs up to a few minutes to register all GPUs.
+REGISTRATION_SECONDS: Final = 300.0
+#: NVML's error that is a verdict of the driver; any other one may pass.
+RESET_REQUIRED: Final = "reset_required"
+#: States of the fabric in which traffic still flows.
+_SLOWER: Final = frozenset({"degraded_bandwidth", "limited_capacity"})
+_CODES: Final = {"gpu.other": "nvml_error", "gpu.nvlink": "fabric", "node.fabric": "not_registered"}
+
+
+@dataclass(slots=True)
+class _Condition:
+    """A state of one GPU. `stall`: the stall of a job that it explains."""
+
+    since: float
+    readings: int = 0
+    text: str = ""
+    stops_work: bool = True
+    is_reported: bool = False
+    stall: Evidence | None = None
+
+
+class GpuStatusRule(Rule):
+    """The rule for errors of NVML and the health of the fabric, of one witness."""
+
+    def __init__(self, context: RuleContext) -> None:
+        super().__init__(context)
+        self._conditions: dict[tuple[str, Gpu], _Condition] = {}
+        #: Job -> its stall, until it moves.
+        self._stalls: dict[str, Evidence] = {}
+
+    def reads(self) -> Mapping[str, Handler]:
+        return {"gpu_state": self._state}
+
+    def _state(self, signal: Signal, payload: GpuStatePayload, now: float) -> None:
+        if not (payload.error or payload.fabric or self._conditions):
+            return
+        if (gpu := self.cluster.gpus.find(signal, payload)) is None:
+            return
+        readings = self.thresholds.gpu_readings
+        if payload.error:
+            text = f"NVML answers for the GPU with an error: {_words([payload.error])}"
+            one = self._note("gpu.other", gpu, text, now)
+            if payload.error == RESET_REQUIRED or one.readings >= readings:
+                self._report("gpu.other", gpu, now)
+        elif signal.source == "nvml":
+            self._end("gpu.other", gpu, now)
+        if payload.fabric is None:
+            return
+        if "not_registered" in payload.fabric:
+            text = f"the GPUs of {gpu.node} have not been registered with the NVLink fabric"
+            if now - self._note("node.fabric", gpu, text, now).since >= REGISTRATION_SECONDS:
+                self._report("node.fabric", gpu, now)
+            return
+        self._end("node.fabric", gpu, now)
+        if not payload.fabric:
+            self._end("gpu.nvlink", gpu, now)
+            return
+        one = self._note("gpu.nvlink", gpu, f"its NVLink fabric: {_words(payload.fabric)}", now)
+        one.stops_work = not _SLOWER.issuperset(payload.fabric)
+        if one.readings >= readings:
+            self._report("gpu.nvlink", gpu, now)
+
+    def job_stalled(self, job: str, now: float, text: str) -> None:
+        """Handle a stalled job: a GPU of it that cannot work is the reason."""
+        self._stalls[job] = confirmation(now, "step", Subject(job=job), text)
+        for (fault, gpu), one in self._conditions.items():
+            if one.is_reported:
+                self._report(fault, gpu, now)
+
+    def job_advanced(self, state: JobState, now: float) -> None:
+        if self._stalls:
+            self._stalls.pop(state.name, None)
+
+    def new_attempt(self, state: JobState, now: float) -> None:
+        self._stalls.pop(state.name, None)
+
+    def _note(self, fault: str, gpu: Gpu, text: str, now: float) -> _Condition:
+        one = self._conditions.setdefault((fault, gpu), _Condition(now))
+        one.readings += 1
+        one.text = text
+        return one
+
+    def _report(self, fault: str, gpu: Gpu, now: float) -> None:
+        one = self._conditions[fault, gpu]
+        subject = (
+            Subject(node=gpu.node) if fault == "node.fabric" else self.cluster.gpu_subject(gpu)
+        )
+        if one.stops_work and one.stall is None:
+            one.stall = self._stalls.get(subject.job or "")
+        known = self.suspicions.find(fault, _key(fault, gpu))
+        if (
+            known is not None
+            and known.verdict is Verdict.FAULTY
+            and known.response in ("drain", "restart")
+            and known.reason_code != _CODES[fault]
+        ):
+            return  # an Xid has said more
+        one.is_reported = True
+        piece = confirmation(now, "gpu_state", gpu.subject(), one.text)
+        self.suspicions.suspect(
+            fault,
+            subject,
+            key_subject=_key(fault, gpu),
+            now=now,
+            evidence=(piece,) if one.stall is None else (piece, one.stall),
+            reason=one.text,
+            reason_code=_CODES[fault],
+            response="page" if one.stall is None else "restart",
+            repair="reset_gpu" if fault == "gpu.other" else None,
+            decisive=False,
+            lasts=LASTS_SECONDS,
+        )
+
+    def _end(self, fault: str, gpu: Gpu, now: float) -> None:
+        one = self._conditions.pop((fault, gpu), None)
+        if one is None or not one.is_reported:
+            return
+        key = _key(fault, gpu)
+        known = self.suspicions.find(fault, key)
+        is_shared = any(_key(*other) == key for other in self._conditions if other[0] == fault)
+        if known is not None and known.reason_code == _CODES[fault] and not is_shared:
+            self.suspicions.retract_subject(fault, key, now, "NVML reports it as healthy again")
+
+
+def _key(fault: str, gpu: Gpu) -> Subject:
+    return Subject(node=gpu.node) if fault == "node.fabric" else gpu.key()
+
+
+def _words(names: Iterable[str]) -> str:
+    return ", ".join(names).replace("_", " ")[:200]
