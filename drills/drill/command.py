@@ -21,6 +21,7 @@ from rich.console import Console
 from rich.table import Table
 
 from drills.cluster.network import Loopback, Namespaces, make_network
+from drills.drill.assumptions import Assumption, check_assumptions
 from drills.drill.campaign.command import (
     CampaignReport,
     CampaignSettings,
@@ -57,6 +58,8 @@ from outrider.errors import InputError, OutriderError
 NAMES = ("kill", "node", "freeze", "agent", "jitter")
 #: The names of `drills.job.parallel.KINDS`, which needs torch.
 PARALLEL_KINDS = ("ddp", "fsdp2", "hsdp", "tp", "fsdp2-tp", "pp")
+#: Ranks where the assumptions are checked: NCCL needs a GPU for each.
+PAIR = 2
 #: Faults that consist of several runs, each with its own expectation.
 PARTS = {"jitter": ("jitter", "jitter-all")}
 #: Longest duration of a run; the longest one (freeze) takes about 45 s on two free cores.
@@ -135,8 +138,15 @@ class DrillSettings:
     "--device",
     default="cpu",
     show_default=True,
-    type=click.Choice(DEVICES[:2]),
-    help="What the job trains on. simulated: an accelerator that runs behind the host.",
+    type=click.Choice(DEVICES),
+    help="What the job trains on. simulated: an accelerator that runs behind the host. cuda: "
+    "two GPUs with NCCL.",
+)
+@click.option(
+    "--assumptions",
+    is_flag=True,
+    help="Check what the SDK assumes of a device, and train with two ranks. --device cuda does "
+    "this by itself.",
 )
 @click.option(
     "--read",
@@ -171,6 +181,7 @@ def drill(
     seed: int,
     parallel: str,
     device: str,
+    assumptions: bool,
     read: str | None,
     strict: bool,
     network: str,
@@ -191,6 +202,12 @@ def drill(
     for key, given in of_campaign.items():
         if given and campaign is None:
             raise InputError("needs --campaign", key=key)
+    if assumptions and (device == "cpu" or campaign is not None):
+        raise InputError("needs --device simulated or cuda, and no --campaign", key="--assumptions")
+    assumptions |= device == "cuda" and campaign is None
+    world = PAIR if assumptions else WORLD
+    if assumptions and network == "auto":
+        network = "loopback"
     read = read or ("before" if device == "cpu" else "after")
     job = JobOptions(parallel=parallel, device=device, read=read)
     chosen = _choose_faults(faults) if campaign is None else []
@@ -200,6 +217,8 @@ def drill(
         raise OutriderError(
             f"the drill trains a real model and needs torch ({error}): make drill installs it"
         ) from None
+    if device == "cuda":
+        _check_gpus(world)
     folder = Path(out or ("out/drill" if campaign is None else "out/campaign")).absolute()
     if not resume:
         _fresh_folder(folder)
@@ -220,8 +239,8 @@ def drill(
             as_json,
         )
     try:
-        results, about = asyncio.run(
-            _run_drill(chosen, repeat, seed, job, strict, network, folder, as_json)
+        results, checked, about = asyncio.run(
+            _run_drill(chosen, repeat, seed, job, world, strict, network, folder, as_json)
         )
     except (KeyboardInterrupt, asyncio.CancelledError):
         click.echo("outrider: interrupted; everything that was started has ended", err=True)
@@ -229,8 +248,26 @@ def drill(
     page = write_report(folder, results, about)
     if not as_json:
         _table(results)
+        for one in checked:
+            click.echo(one.line())
         click.echo(f"\nTrained on {job.describe_device()}. Report: {page}")
-    return 0 if all(result.ok for result in results) else 1
+        if checked:
+            click.echo(f"Attach {page.with_suffix('.json')} to a bug report.")
+    return 0 if all(one.ok for one in results) and all(one.ok for one in checked) else 1
+
+
+def _check_gpus(count: int) -> None:
+    """Raise InputError unless torch has NCCL and as many GPUs."""
+    import torch
+
+    found = torch.cuda.device_count()
+    if found < count or not torch.distributed.is_nccl_available():
+        raise InputError(
+            f"cuda needs {count} GPUs and NCCL, and torch {torch.__version__} finds {found} GPUs"
+            f"{'' if torch.distributed.is_nccl_available() else ' and no NCCL'}; "
+            "--device simulated needs neither",
+            key="--device",
+        )
 
 
 def _run_campaign(settings: CampaignSettings, network: str, as_json: bool) -> int:
@@ -308,11 +345,12 @@ async def _run_drill(
     repeat: int,
     seed: int,
     job: JobOptions,
+    world: int,
     strict: bool,
     network: str,
     folder: Path,
     as_json: bool,
-) -> tuple[list[DrillResult], dict[str, str | float]]:
+) -> tuple[list[DrillResult], list[Assumption], dict[str, str | float]]:
     task = asyncio.current_task()
     assert task is not None
     cancel_on_interrupt(asyncio.get_running_loop(), task)
@@ -323,35 +361,44 @@ async def _run_drill(
 
     net, why = _open_network(network)
     log(f"network: {why}")
+    about: dict[str, str | float] = {
+        "device": job.describe_device(),
+        "ranks": world,
+        "parallel": job.parallel,
+        "read": job.read,
+        "network": why,
+        "seed": seed,
+        "repeat": repeat,
+        "strict": strict,
+    }
+    checked = []
     try:
+        if world == PAIR:
+            checked = await check_assumptions(job.device, folder / "assumptions", log)
+            about |= {f"assumption {one.name}": one.line() for one in checked}
         settings = DrillSettings(
             folder=folder,
             network=net,
             seed=seed,
             strict=strict,
             job=job,
-            world=WORLD,
+            world=world,
             log=log,
         )
         log("a run without faults, for comparison")
         baseline, baseline_failures = await run_baseline(settings)
         results = await _run_faults(settings, chosen, repeat, baseline, as_json)
     except DrillError as error:
+        if checked:  # they may say why the job does not run
+            page = write_report(folder, [], about | {"error": str(error)})
+            raise OutriderError(f"{error}; the assumptions are in {page}") from None
         raise OutriderError(str(error)) from None
     for result in results:
         result.failures += baseline_failures
         result.ok = result.ok and not baseline_failures
-    about: dict[str, str | float] = {
-        "network": why,
-        "seed": seed,
-        "repeat": repeat,
-        "strict": strict,
-        "parallel": job.parallel,
-        "device": job.describe_device(),
-        "read": job.read,
-        "took_s": round(time.monotonic() - begin, 1),
-    }
-    return results, about | {"undisturbed_median_step_ms": round(baseline.median_step_s() * 1e3, 1)}
+    about["took_s"] = round(time.monotonic() - begin, 1)
+    about["undisturbed_median_step_ms"] = round(baseline.median_step_s() * 1e3, 1)
+    return results, checked, about
 
 
 async def _run_faults(

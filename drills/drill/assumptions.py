@@ -1,0 +1,83 @@
+"""What the SDK assumes of a GPU and only hardware can decide: run the probes, read their findings.
+
+The probes themselves are in `drills.job.probes`, which needs torch.
+"""
+
+import contextlib
+import os
+import sys
+from collections.abc import Callable
+from pathlib import Path
+
+import msgspec
+
+from collectors.nvml import GpuLostError, NoDriverError, NvmlReader
+from drills.accelerator import DEVICE_TYPE
+from drills.drill.processes import JOB_UP_SECONDS, DrillError, end, start, until
+from drills.job.findings import ASSUMPTIONS, PROBE_SECONDS, Finding, read_finding
+
+
+class Assumption(msgspec.Struct, frozen=True):
+    """An assumption of `ASSUMPTIONS`, and what was found on a device."""
+
+    name: str
+    device: str
+    finding: Finding
+
+    @property
+    def ok(self) -> bool:
+        """Whether it holds, or does not concern this machine."""
+        return self.finding.verdict in ("holds", "does not apply")
+
+    def line(self) -> str:
+        """Return the line of the report."""
+        verdict: str = self.finding.verdict
+        if self.device == DEVICE_TYPE:
+            verdict += " (simulated, not a GPU)"
+        return f"{verdict}: {ASSUMPTIONS[self.name]}: {self.finding.text}"
+
+
+async def check_assumptions(
+    device: str, folder: Path, log: Callable[[str], None]
+) -> list[Assumption]:
+    """Run all probes on two devices; their output goes to `probes.log` in the folder."""
+    folder.mkdir(exist_ok=True)
+    log(f"checking {len(ASSUMPTIONS)} assumptions about the device")
+    words = [sys.executable, "-m", "drills.job.probes", device, str(folder)]
+    probes = await start(words, folder / "probes.log", env=dict(os.environ))
+    try:
+        seconds = JOB_UP_SECONDS + PROBE_SECONDS * len(ASSUMPTIONS)
+        with contextlib.suppress(DrillError):  # what has no finding then is unknown
+            await until(lambda: probes.returncode is not None, "the probes did not end", seconds)
+    finally:
+        await end(probes)
+    found = {name: read_finding(folder, name) for name in ASSUMPTIONS}
+    if device == DEVICE_TYPE:
+        found["one-connection"] = Finding("does not apply", "its streams never share a queue")
+        found["pin-time"] = Finding("does not apply", "its times mean nothing")
+        found["uuid"] = found["nvlink"] = Finding("does not apply", "it has no NVML")
+    elif found["uuid"].verdict == "holds":
+        found["uuid"], found["nvlink"] = ask_nvml(found["uuid"].text)
+    return [Assumption(name, device, finding) for name, finding in found.items()]
+
+
+def ask_nvml(uuid: str, library: str = "") -> tuple[Finding, Finding]:
+    """Return whether NVML knows a GPU by this UUID, and whether its NVLink errors can be read."""
+    try:
+        with contextlib.closing(NvmlReader(library)) as reader:
+            uuids = [reader.identify(index).uuid for index in range(reader.count())]
+            if uuid not in uuids:
+                return (
+                    Finding("fails", f"the SDK sends {uuid}, NVML has {uuids}"),
+                    Finding("unknown", "NVML does not know the GPU"),
+                )
+            reading = reader.read(uuids.index(uuid))
+    except (NoDriverError, GpuLostError) as error:
+        unknown = Finding("unknown", f"NVML cannot be read: {error}")
+        return unknown, unknown
+    links = Finding("fails", f"NVML gives no error counter for {reading.links} links")
+    if not reading.links:
+        links = Finding("does not apply", "this GPU has no NVLink")
+    elif reading.totals:
+        links = Finding("holds", f"{reading.links} links count {', '.join(sorted(reading.totals))}")
+    return Finding("holds", f"both say {uuid}"), links

@@ -1,0 +1,44 @@
+"""The assumptions about a GPU, and the files in which probes leave what they have found."""
+
+from pathlib import Path
+from typing import Final, Literal
+
+import msgspec
+
+ASSUMPTIONS: Final = {
+    "context": "a rank opens a context on its own GPU only",
+    "hang": "the last step can be copied while a collective hangs",
+    "full-queue": "it can be copied while the training thread is blocked in a full launch queue",
+    "one-connection": "it can be copied with CUDA_DEVICE_MAX_CONNECTIONS=1",
+    "pin-in-hang": "memory can be pinned while a collective hangs",
+    "pin-time": "a large copy area can be pinned",
+    "abort": "a step that ends after the watchdog's abort is not trusted",
+    "no-abort": "with TORCH_NCCL_ASYNC_ERROR_HANDLING=3 a step that hangs never ends",
+    "capture": "the SDK's threads do not spoil the capture of a graph",
+    "uuid": "torch and NVML give a GPU the same UUID",
+    "nvlink": "NVML gives the error counters of NVLink that the agent reads",
+}
+#: Longest time of one probe.
+PROBE_SECONDS: Final = 120.0
+
+
+class Finding(msgspec.Struct, frozen=True):
+    """What a probe has found, with its evidence in `text`."""
+
+    verdict: Literal["holds", "fails", "unknown", "does not apply"]
+    text: str
+
+
+def write_finding(folder: Path, name: str, finding: Finding) -> None:
+    """Replace the finding of a probe, whose process may end at any moment."""
+    temporary = folder / f"{name}.part"
+    temporary.write_bytes(msgspec.json.encode(finding))
+    temporary.replace(folder / f"{name}.json")
+
+
+def read_finding(folder: Path, name: str) -> Finding:
+    """Return the last finding of a probe."""
+    try:
+        return msgspec.json.decode((folder / f"{name}.json").read_bytes(), type=Finding)
+    except OSError:
+        return Finding("unknown", "the probe gave no result; see probes.log")
