@@ -61,7 +61,7 @@ class DeviceProgress:
     """
 
     def __init__(
-        self, memory: mmap.mmap, durations: collections.deque[int], on_update: Callable[[], None]
+        self, memory: mmap.mmap, durations: collections.deque[int], on_update: Callable[[], object]
     ) -> None:
         self.page = progress_page.Writer(memory)
         self.host_step: tuple[int, int] | None = None

@@ -14,6 +14,7 @@ import aiohttp
 import msgspec
 
 from detectors.witness.views import IncidentView, StatusView, read_view
+from drills.accelerator import DEVICE_TYPE
 from drills.cluster.disk import Disk
 from drills.cluster.network import Relay
 from drills.drill.campaign.monitoring import Monitoring
@@ -33,6 +34,8 @@ SAVE_EVERY_STEPS: Final = 20
 STEPS_MAX: Final = 10_000_000
 #: Shortest time of a step, seconds: it leaves two cores time for six nodes and three witnesses.
 PACE_SECONDS: Final = 0.3
+#: The same on the simulated device, whose kernels cost Python's time.
+SIMULATED_PACE_SECONDS: Final = 1.0
 #: The job is smaller than the drill's, for the same reason.
 MODEL: Final = {"DRILL_BATCH": "2", "DRILL_LAYERS": "1"}
 
@@ -57,6 +60,7 @@ class CampaignCluster(DrillCluster):
         scheduler = SlurmDaemons if site.slurm else LocalScheduler
         super().__init__(site, seed, job=job, scheduler=scheduler)
         self.disk = disk
+        self.pace_seconds = SIMULATED_PACE_SECONDS if job.device == DEVICE_TYPE else PACE_SECONDS
         self.paths: dict[tuple[str, str], Relay] = {}
         hub = site.network.hub_address()
         self.monitoring = Monitoring(
@@ -99,7 +103,7 @@ class CampaignCluster(DrillCluster):
         return super().job_environment() | {
             "DRILL_STEPS": str(STEPS_MAX),
             **model_environment(self.job),
-            "DRILL_PACE": str(PACE_SECONDS),
+            "DRILL_PACE": str(self.pace_seconds),
             "DRILL_SAVE_EVERY": str(SAVE_EVERY_STEPS),
             "DRILL_CONTROL": str(self.site.control()),
         }

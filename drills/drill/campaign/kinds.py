@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Final, Literal
 
 from drills.cluster.disk import Disk
-from drills.drill.campaign.cluster import PACE_SECONDS, CampaignCluster
+from drills.drill.campaign.cluster import CampaignCluster
 from drills.drill.processes import JOB_UP_SECONDS, DrillError, until
 from drills.drill.site import WITNESSES, WORLD
 from drills.job.control import ScriptFault, order
@@ -99,8 +99,8 @@ def _kind(
     return add
 
 
-async def _mid_step(chance: random.Random) -> None:
-    await asyncio.sleep(chance.uniform(0, PACE_SECONDS))
+async def _mid_step(c: CampaignCluster, chance: random.Random) -> None:
+    await asyncio.sleep(chance.uniform(0, c.pace_seconds))
 
 
 def _kill(pid: int, number: signal.Signals = signal.SIGKILL) -> float:
@@ -127,7 +127,7 @@ def _rank(chance: random.Random) -> int:
 )
 async def rank_killed(c: CampaignCluster, chance: random.Random) -> float:
     pid = c.rank_pid(_rank(chance))
-    await _mid_step(chance)
+    await _mid_step(c, chance)
     return _kill(pid)
 
 
@@ -140,7 +140,7 @@ async def rank_killed(c: CampaignCluster, chance: random.Random) -> float:
 )
 async def rank_stopped(c: CampaignCluster, chance: random.Random) -> float:
     pid = c.rank_pid(_rank(chance))
-    await _mid_step(chance)
+    await _mid_step(c, chance)
     return _kill(pid, signal.SIGSTOP)
 
 
@@ -156,7 +156,7 @@ async def launcher_killed(c: CampaignCluster, chance: random.Random) -> float:
     pid = min(set(c.nodes[node].pids("run")) - set(c.nodes[node].pids("srun")), default=None)
     if pid is None:
         raise DrillError(f"the launcher of {node} does not run")
-    await _mid_step(chance)
+    await _mid_step(c, chance)
     return _kill(pid)
 
 
@@ -204,7 +204,7 @@ async def loader_stalled(c: CampaignCluster, chance: random.Random) -> float:
 
 @_kind("script", "one rank takes three times as long for 20 steps")
 async def slow_rank(c: CampaignCluster, chance: random.Random) -> float:
-    fault = ScriptFault(kind="slow", attempt=c.attempt, seconds=2 * PACE_SECONDS, steps=20)
+    fault = ScriptFault(kind="slow", attempt=c.attempt, seconds=2 * c.pace_seconds, steps=20)
     return await _script(c, chance, fault)
 
 
@@ -220,7 +220,7 @@ async def slow_rank(c: CampaignCluster, chance: random.Random) -> float:
 )
 async def power_lost(c: CampaignCluster, chance: random.Random) -> float:
     node = chance.choice(c.job_nodes)
-    await _mid_step(chance)
+    await _mid_step(c, chance)
     now = time.monotonic()
     c.site.set_power(node, on=False)
     c.nodes[node].lose()
@@ -238,7 +238,7 @@ async def node_frozen(c: CampaignCluster, chance: random.Random) -> float:
     node = c.nodes[chance.choice(c.job_nodes)]
     node.is_lost = True
     pids = node.pids()
-    await _mid_step(chance)
+    await _mid_step(c, chance)
     now = time.monotonic()
     for pid in pids:
         _kill(pid, signal.SIGSTOP)
@@ -581,7 +581,7 @@ async def alertmanager_killed(c: CampaignCluster, chance: random.Random) -> floa
 )
 async def two_ranks_killed(c: CampaignCluster, chance: random.Random) -> float:
     pids = [c.rank_pid(rank) for rank in chance.sample(range(WORLD), 2)]
-    await _mid_step(chance)
+    await _mid_step(c, chance)
     return min(_kill(pid) for pid in pids)
 
 
