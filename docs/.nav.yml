@@ -1,5 +1,6 @@
 nav:
   - Start: index.md
+  - Limits: limits.md
   - Tutorials: [tutorials/*.md]
   - How-to guides:
       - Install:
