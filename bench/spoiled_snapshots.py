@@ -33,9 +33,9 @@ import outrider
 from outrider.sdk import log
 from outrider.sdk.settings import Limits, RankIdentity, RunOptions
 from outrider.snapshots import RestoreError, raise_fence
-from outrider.snapshots.digest import digest, seal, unseal
+from outrider.snapshots.digest import seal, unseal
 from outrider.snapshots.restore import newest_step
-from outrider.snapshots.shard import checksums
+from outrider.snapshots.shard_digests import shard_digests
 
 WORLD = 2
 SAVE_EVERY = 4
@@ -80,11 +80,8 @@ class Damage:
         data = relabelled(data, facts) if facts else data
         path.unlink()
         path.write_bytes(data)
-        fitting = {
-            "bytes": len(data),
-            "digest": digest(memoryview(data)),
-            "checksums": checksums(memoryview(data), ("model/", "optimizer/")),
-        }
+        digests = shard_digests(memoryview(data))
+        fitting = {"bytes": len(data), "digest": digests.whole, "checksums": digests.checksums}
         manifest = self.folder / step / "MANIFEST.json"
         table = json.loads(unseal(manifest.read_bytes())[0])
         for shard in table["shards"]:

@@ -2,13 +2,17 @@
 
     0        header: magic, version, transfer time (below), capacity of one copy in bytes
     64, 320  one label for each half (below), 256 bytes, with its own CRC
+    1024     terms of sending, a format of their own: magic, interval, time of a round (below)
     2048     the rank's cells of its progress page when it ended, for an agent that starts later
     4096     first copy, padded to whole pages; then the second
 
 A half is labelled `writing` before its first byte changes and `whole` after its last. So the newest
 complete copy can be found by any process that maps the file, at whatever moment the rank dies. The
-older copy stays until the newer one is complete. If copies are also sent to another node, the agent
-writes into the header how many milliseconds that takes. Standard library only.
+older copy stays until the newer one is complete.
+
+If copies are also sent to another node, the agent writes into the header for how many milliseconds
+it needs each, and into the terms how long it takes to send those of all its ranks. The rank writes
+there the interval in steps at which they are to be sent. Standard library only.
 """
 
 import contextlib
@@ -36,6 +40,10 @@ _TRANSFER_AT: Final = 12
 # state, attempt | step, bytes, fence, taken (monotonic ns) | digest, cause | crc of all before
 _LABEL = struct.Struct("<IIqQQq80s32sI")
 _LABEL_OFFSETS: Final = (64, 320)
+_TERMS_MAGIC: Final = b"OUTSEND1"
+_TERMS = struct.Struct("<8sI")
+_TERMS_AT: Final = 1024
+_ROUND_AT: Final = _TERMS_AT + _TERMS.size
 LAST_CELLS: Final = slice(2048, 3072)
 
 #: A file in memory: one that the agent has passed, or its path.
@@ -112,10 +120,16 @@ def read_labels(descriptor: int) -> list[Label]:
     return _newest_first(_label(head, half, room) for half in (0, 1))
 
 
-def write_transfer_time(descriptor: int, seconds: float) -> None:
-    """Record in an open file how long it takes to send the copies of its node's ranks."""
-    milliseconds = min(int(seconds * 1e3), (1 << 32) - 1)
-    os.pwrite(descriptor, _TRANSFER.pack(milliseconds), _TRANSFER_AT)
+def write_transfer_time(descriptor: int, seconds: float, *, round_seconds: float = 0.0) -> None:
+    """Record `CopyArea.transfer_seconds` and `CopyArea.round_seconds` in an open file."""
+    for at, value in ((_TRANSFER_AT, seconds), (_ROUND_AT, round_seconds)):
+        os.pwrite(descriptor, _TRANSFER.pack(min(int(value * 1e3), (1 << 32) - 1)), at)
+
+
+def read_send_every(descriptor: int) -> int | None:
+    """Return what `CopyArea.set_send_every` was given; None: the rank knows no such terms."""
+    magic, steps = _TERMS.unpack(os.pread(descriptor, _TERMS.size, _TERMS_AT).ljust(_TERMS.size))
+    return int(steps) if magic == _TERMS_MAGIC else None
 
 
 def _newest_first(labels: Iterable[Label]) -> list[Label]:
@@ -188,9 +202,19 @@ class CopyArea:
         _HEADER.pack_into(memory, 0, MAGIC, VERSION, 0, copy_bytes)
         return cls(memory)
 
+    def set_send_every(self, steps: int) -> None:
+        """Have the agent hold and send the copies at this interval only; 0: send each."""
+        _TERMS.pack_into(self.memory, _TERMS_AT, _TERMS_MAGIC, steps)
+
+    @property
+    def round_seconds(self) -> float:
+        """How long it takes to send the copies of this node's ranks to another one; 0: not sent."""
+        milliseconds: int = _TRANSFER.unpack_from(self.memory, _ROUND_AT)[0]
+        return milliseconds / 1e3
+
     @property
     def transfer_seconds(self) -> float:
-        """How long it takes to send the copies of this node's ranks to another one; 0: not sent."""
+        """How long the agent needs a copy to stay, to send it to another node; 0: not sent."""
         milliseconds: int = _TRANSFER.unpack_from(self.memory, _TRANSFER_AT)[0]
         return milliseconds / 1e3
 

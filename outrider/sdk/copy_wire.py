@@ -2,7 +2,7 @@
 
 The node that keeps copies begins each connection with 16 random bytes. A header is its length (4
 bytes), JSON, and 16 bytes of keyed BLAKE2s of the random bytes and the JSON. The agents' side, and
-what follows a header, is in `collectors.agent.partner_copies`.
+what follows a header, is in `collectors.agent.partner_messages`.
 """
 
 import hmac
@@ -10,10 +10,12 @@ import json
 import mmap
 import socket
 import struct
+import time
+from collections.abc import Iterable
 from hashlib import blake2s
 from typing import Final, NamedTuple
 
-from outrider.snapshots.digest import matches
+from outrider.snapshots.digest import digest_kind, matches
 
 NONCE_BYTES: Final = 16
 HEADER_BYTES_MAX: Final = 65536
@@ -22,6 +24,7 @@ TIMEOUT_SECONDS: Final = 30.0
 #: A partner that does not answer at once was lost too; the disk is the faster way then.
 _ANSWER_SECONDS: Final = 2.0
 _TAG_BYTES: Final = 16
+_SPACES: Final = 1024
 _LENGTH: Final = struct.Struct("<I")
 
 
@@ -39,6 +42,27 @@ class SignedHeader(NamedTuple):
 def send_header(connection: socket.socket, key: bytes, nonce: bytes, body: bytes) -> None:
     """Sign and send a header."""
     connection.sendall(_LENGTH.pack(len(body)) + body + _tag(key, nonce + body))
+
+
+def send_header_slowly(
+    connection: socket.socket, key: bytes, nonce: bytes, size: int, parts: Iterable[bytes]
+) -> None:
+    """Send a header of `size` bytes that takes long to make, with spaces that show progress.
+
+    Args:
+        parts: empty while the work goes on; then the JSON.
+    """
+    connection.sendall(_LENGTH.pack(_SPACES + size))
+    spaces = 0
+    due = time.monotonic()
+    for part in parts:
+        if part:
+            body = b" " * _SPACES + part
+            connection.sendall(body[spaces:] + _tag(key, nonce + body))
+        elif spaces < _SPACES and time.monotonic() >= due:
+            connection.sendall(b" ")
+            spaces += 1
+            due += _ANSWER_SECONDS / 4
 
 
 def receive_header(connection: socket.socket) -> SignedHeader:
@@ -71,7 +95,7 @@ def fetch_copy(place: str, key: str, job: str, slot: int, steps: range) -> memor
 
     Args:
         place: `address:port` of the node.
-        key: of the attempt that made the copies (`replicas.Holders.copies_key`).
+        key: of the attempt that made the copies (`holders.Holders.copies_key`).
         job, slot: whose copy.
         steps: which are of use.
 
@@ -80,6 +104,7 @@ def fetch_copy(place: str, key: str, job: str, slot: int, steps: range) -> memor
     """
     address, _, port = place.rpartition(":")
     request = {"fetch": job, "slot": slot, "first": steps.start, "last": steps.stop - 1}
+    request["digest"] = digest_kind()
     with socket.create_connection((address, int(port)), _ANSWER_SECONDS) as connection:
         nonce = receive(connection, NONCE_BYTES)
         send_header(connection, key.encode(), nonce, json.dumps(request).encode())

@@ -23,7 +23,7 @@ from outrider.sdk.writer import WriteRequest
 from outrider.snapshots import files
 from outrider.snapshots.errors import SnapshotError
 from outrider.snapshots.layout import next_loss_name, step_name
-from outrider.snapshots.publish import SnapshotSpec
+from outrider.snapshots.publish import SnapshotSpec, write_skipped
 from outrider.snapshots.replicas import Schedule
 
 _NEVER: Final = sys.maxsize
@@ -80,6 +80,8 @@ class PeriodicSnapshots:
         #: Where the loss of the step after a snapshot is recorded.
         self._loss_path: Path | None = None
         self._due_step = _NEVER
+        #: Held while a skipped snapshot is noted in the shared folder, which may hang.
+        self._skip_note = threading.Lock()
         self.copies_each_step = False
         self.schedule_next()
 
@@ -246,3 +248,15 @@ class PeriodicSnapshots:
     def _skip(self, step: int, why: str) -> None:
         self._context.notify("failed", step, why, cause="periodic")
         warn_once("periodic", f"a periodic snapshot was skipped: {why}")
+        writers = self._context.holders.writers()
+        if len(writers) > 1 and self._skip_note.acquire(blocking=False):
+            spec = self._request(Label(half=0, step=step), writers, None).spec
+            why = f"rank {self._context.identity.rank} skipped it: {why}"
+            with contextlib.suppress(RuntimeError):  # no more threads
+                threading.Thread(target=self._note_skip, args=(spec, why), daemon=True).start()
+
+    def _note_skip(self, spec: SnapshotSpec, why: str) -> None:
+        """End the wait of the other writers, or they would skip the next snapshots in turn."""
+        with contextlib.suppress(OSError, SnapshotError):
+            write_skipped(spec, why)
+        self._skip_note.release()

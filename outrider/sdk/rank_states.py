@@ -120,8 +120,14 @@ class RankStates:
 
     def find(self, step: int, held: Mapping[str, str]) -> Parts:
         """Return this slot's parts of a step, whose shard has these fingerprints."""
+        return self._find(step, held, list(self._local(self._path)))
+
+    def published(self, step: int, held: Mapping[str, str]) -> Parts:
+        """Return what `find` would on another node."""
+        return self._find(step, held, [])
+
+    def _find(self, step: int, held: Mapping[str, str], found: list[_Entry]) -> Parts:
         proofs = {proof_of({at: one}) for at, one in held.items()}
-        found = list(self._local(self._path))
         for proof in proofs:
             with contextlib.suppress(OSError):
                 found += _unpack_all(self._published(self._slot, step, proof).read_bytes())

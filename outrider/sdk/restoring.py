@@ -18,15 +18,15 @@ from outrider.sdk.copy_wire import fetch_copy
 from outrider.sdk.log import warn_once
 from outrider.sdk.settings import RankIdentity
 from outrider.sdk.snapshotter import NotifySnapshot
-from outrider.snapshots import replicas
 from outrider.snapshots.archive import Archive, ArchiveError
-from outrider.snapshots.digest import matches
 from outrider.snapshots.errors import RestoreError, SnapshotError, StaleFenceError
 from outrider.snapshots.fence import check_fence
+from outrider.snapshots.holders import LAST_HOLDERS, Holders, read_holders, remove_holders
 from outrider.snapshots.layout import job_folder
 from outrider.snapshots.manifest import RankFacts
 from outrider.snapshots.restore import SnapshotSet, check_fit, usable_sets, why_unfit
 from outrider.snapshots.shard import read_facts
+from outrider.snapshots.shard_digests import shard_matches
 from outrider.snapshots.soundness import (
     check_contents,
     find_repeated,
@@ -83,12 +83,15 @@ class StateFinder(contextlib.ExitStack):
         self._damaged: list[str] = []
         self._sound: dict[Path, SavedState] = {}
         self._copies: list[SavedState] = []
-        self._last = replicas.Holders()
+        self._last = Holders()
         # A first attempt may be meant to go back, after someone removed the newest snapshots.
         if identity.attempt > 1 and len(self._slots) == 1:
-            self._last = replicas.read_holders(self._folder, replicas.LAST_HOLDERS)
+            self._last = read_holders(self._folder, LAST_HOLDERS, slot=identity.slot)
             self._copies = _copies_in((previous, identity.copies), identity)
-        self._partner = self._last.keepers.get(identity.slot, "")
+        home = self._last.homes.get(identity.slot, "") if self._last.send_every else ""
+        places = [home, self._last.keepers.get(identity.slot, "")]
+        #: Nodes that may have copies of this slot. A rank that has moved may have lost its own.
+        self._places = list(filter(None, places if self._copies else reversed(places)))
 
     def find(self, limit: int = sys.maxsize) -> SavedState | None:
         """Return the newest sound state up to step `limit`; None: nothing was ever saved.
@@ -106,7 +109,7 @@ class StateFinder(contextlib.ExitStack):
             return found
         if self._identity.slot == 0:  # later attempts must not return to those copies
             with contextlib.suppress(OSError):
-                (self._folder / replicas.FOLDER / replicas.LAST_HOLDERS).unlink()
+                remove_holders(self._folder, LAST_HOLDERS)
         found = self._agree(
             lambda last: self._first_sound((one for one in sets if one.step <= last), "disk"), limit
         )
@@ -131,7 +134,7 @@ class StateFinder(contextlib.ExitStack):
             raise
         except SnapshotError:
             pass  # the listing says so, and which snapshots are trusted then
-        found = usable_sets(self._root, self._identity.job)
+        found = usable_sets(self._root, self._identity.job, slot=_only_slot(self._identity))
         if found.fence_damage:
             warn_once("fence damage", found.fence_damage)
         for _, reason in (*found.damaged, *found.untrusted):
@@ -156,16 +159,19 @@ class StateFinder(contextlib.ExitStack):
                 return own
 
     def _copies_of(self, steps: range) -> Iterator[SavedState]:
-        """Yield this slot's copies of these steps: those at hand, then the partner's."""
+        """Yield this slot's copies of these steps: those at hand, then those that nodes keep."""
         yield from [one for one in self._copies if one.step in steps]
+        for place in list(self._places):
+            yield from self._fetch(place, steps)
+
+    def _fetch(self, place: str, steps: range) -> Iterator[SavedState]:
         identity = self._identity
-        while self._partner and steps:
-            key = self._last.copies_key
+        while steps:
             try:
-                data = fetch_copy(self._partner, key, identity.job, identity.slot, steps)
+                data = fetch_copy(place, self._last.copies_key, identity.job, identity.slot, steps)
             except (OSError, ValueError) as error:
-                warn_once("partner", f"no copy from the partner node at {self._partner}: {error}")
-                self._partner = ""
+                warn_once(f"partner {place}", f"no copy from the node at {place}: {error}")
+                self._places.remove(place)
                 return
             if data is None:
                 return
@@ -221,11 +227,12 @@ class StateFinder(contextlib.ExitStack):
             self._notify("failed", step, why, cause="restore")
 
     def _same_in_memory(self, snapshot: SnapshotSet) -> SavedState | None:
-        """Return a sound copy with the bytes of this slot's shard."""
+        """Return a sound copy with the bytes of this slot's shard, or that was compared with it."""
         slot = self._identity.slot
+        shard = snapshot.shard(slot)
         for copy in self._copies_of(range(snapshot.step, snapshot.step + 1)):
             assert isinstance(copy.shard, memoryview)
-            if matches(copy.shard, snapshot.shard(slot)["digest"]):
+            if shard_matches(copy.shard, shard.get("compared", shard["digest"])):
                 return None if check_contents(snapshot, slot, copy.shard, values=True) else copy
         return None
 
@@ -244,6 +251,11 @@ class StateFinder(contextlib.ExitStack):
                     self._skip(step, str(damage))
         except (ArchiveError, OSError) as error:
             raise RestoreError(f"there is no snapshot here, and no access to {error}") from None
+
+
+def _only_slot(identity: RankIdentity) -> int | None:
+    """Return the slot whose part of a MANIFEST this rank reads; None: it checks all of it."""
+    return identity.slot if identity.slot and has_process_group(identity.world) else None
 
 
 def _copies_in(files: Iterable[SharedFile], identity: RankIdentity) -> list[SavedState]:
@@ -280,7 +292,7 @@ def newest_sound_step(identity: RankIdentity) -> int | None:
         slots = range(one.manifest["world_size"])
         return not why_unsound(one, [at for at in slots if at == identity.slot or not together])
 
-    sets = usable_sets(identity.root, identity.job).sets
+    sets = usable_sets(identity.root, identity.job, slot=_only_slot(identity)).sets
     step = sys.maxsize
     highest = None
     while step != highest:

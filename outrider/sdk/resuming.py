@@ -114,7 +114,9 @@ class Resumer:
         self._loop.say_conditions()
         owner = contents.facts.get("slot", identity.slot)
         buffers = contents.facts.get("buffers", ())
-        if owner != identity.slot and any(one.endswith("running_mean") for one in buffers):
+        has_own_bits = saved.snapshot and saved.snapshot.shard(identity.slot).get("compared")
+        has_statistics = any(one.endswith("running_mean") for one in buffers)
+        if owner != identity.slot and has_statistics and not has_own_bits:
             self._loop.doubt(
                 f"all ranks have the same batch statistics: rank 0 takes those of rank {owner}, "
                 "which changes the model's output in evaluation"

@@ -38,7 +38,7 @@ from outrider.sdk.snapshotter import RankContext, Snapshotter
 from outrider.sdk.state_check import ReplicaCheck, StateHolders, next_record_step
 from outrider.sdk.step_copier import StepCopier
 from outrider.sdk.training_state import TrainingState
-from outrider.sdk.writer import SnapshotWriter
+from outrider.sdk.writer_threads import SnapshotWriter
 from outrider.snapshots.errors import RestoreError, SnapshotError
 from outrider.snapshots.fence import check_fence
 from outrider.snapshots.layout import job_folder
@@ -225,6 +225,7 @@ class Run:
         return RankInfo(
             node=self._side.node,
             every=copier.wanted_interval() if copier else 1,
+            send_every=copier.wanted_send_interval() if copier else 1,
             seeds=self._random.seeds,
             rack=files.rack if files else "",
             copies_at=files.copies_at if files else "",
@@ -260,6 +261,7 @@ class Run:
         self._copy_each_step(needed=needed)
         if (copier := self._step_copier) is not None:
             copier.every = found.every
+            copier.send_every = found.send_every
 
     def _has_keeper(self) -> bool:
         """Return whether an agent or a launcher keeps this rank's copies when it is lost."""

@@ -4,6 +4,7 @@ Each is a copy in memory (`copier`) that is then written to disk (`writer`). The
 of the result, also of that of a periodic snapshot.
 """
 
+import contextlib
 import time
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
@@ -12,11 +13,13 @@ from typing import Any, Final, NotRequired, Protocol, TypedDict
 from outrider.sdk.area import Label
 from outrider.sdk.cells import CommandCell
 from outrider.sdk.copier import Copier, StateChangingError
+from outrider.sdk.copy_wire import fetch_copy
 from outrider.sdk.log import info, warn_once
 from outrider.sdk.progress import Progress
 from outrider.sdk.settings import RankIdentity, RunOptions
 from outrider.sdk.state_check import StateHolders
-from outrider.sdk.writer import SnapshotWriter, WriteRequest, WriteResult
+from outrider.sdk.writer import WriteRequest
+from outrider.sdk.writer_threads import SnapshotWriter, WriteResult
 from outrider.snapshots.errors import SnapshotError, StaleFenceError
 from outrider.snapshots.fence import check_fence
 from outrider.snapshots.publish import SnapshotSpec
@@ -283,6 +286,8 @@ class Snapshotter:
                 stuck_seconds=self._limits.stuck_seconds,
                 keep=self._context.options.keep,
                 number=number,
+                has_replicas=len(self._context.holders.writers()) < identity.world,
+                fetch=self._fetch_held,
             )
             if self._context.writer.start(request):
                 self._report_at = time.monotonic() + _REPORT_SECONDS
@@ -291,6 +296,16 @@ class Snapshotter:
         self._notify("failed", label.step, why, **details)
         warn_once("emergency", f"snapshot of step {label.step} failed: {why}")
         return False
+
+    def _fetch_held(self, step: int) -> memoryview | None:
+        """Return the copy of a step that this rank's node holds for its partner, if it does."""
+        found = self._context.holders.found
+        slot = self._identity.slot
+        if found.send_every and (home := found.homes.get(slot)):
+            with contextlib.suppress(OSError, ValueError):
+                steps = range(step, step + 1)
+                return fetch_copy(home, found.copies_key, self._identity.job, slot, steps)
+        return None
 
     def _handle(self, result: WriteResult) -> None:
         request = result.request

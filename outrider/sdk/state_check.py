@@ -245,7 +245,7 @@ class ReplicaCheck(threading.Thread):
             except (UnknownReplicaError, OSError):
                 return False
         else:
-            found = replicas.read_holders(self._folder)
+            found = replicas.read_holders(self._folder, slot=self._identity.slot)
         if found.step >= 0 and found != self._holders:
             self._holders = found
             self._on_compared(found)

@@ -53,6 +53,7 @@ class StepCopier(threading.Thread):
     Attributes:
         every: a copy is made after each step whose number is divisible by this; if the optimizer
             did not run in it, after the next in which it does.
+        send_every: the same for the copies that the agent sends to another node; 0: all.
     """
 
     def __init__(self, copier: Copier) -> None:
@@ -67,6 +68,7 @@ class StepCopier(threading.Thread):
         self._last_step: int | None = None
         self._steps = 0
         self.every = 1
+        self.send_every = 0
         self._began = 0.0
         self._has_waited = True
         #: Seconds that the optimizer may still wait.
@@ -132,7 +134,7 @@ class StepCopier(threading.Thread):
     def wanted_interval(self) -> int:
         """Return the interval at which copies cost at most `WAIT_SHARE` of the time.
 
-        It is also long enough for the agent to send each copy to another node.
+        It is also long enough for the agent to take a copy that goes to another node.
         """
         if not self._step_seconds:
             return 1
@@ -140,9 +142,16 @@ class StepCopier(threading.Thread):
         wait = self._copy_seconds - self._free_seconds
         if wait * self._steps <= self._credit / 2:  # the ranks agree again after as many steps
             wait = 0.0
-        needed = max(wait / WAIT_SHARE, area.transfer_seconds if area else 0.0)
+        return self._interval(max(wait / WAIT_SHARE, area.transfer_seconds if area else 0.0))
+
+    def wanted_send_interval(self) -> int:
+        """Return the interval at which the agent can send the copies of all its ranks."""
+        area = self._copier.area
+        return self._interval(area.round_seconds) if area and self._step_seconds else 1
+
+    def _interval(self, seconds: float) -> int:
         interval = 1
-        while interval < _INTERVAL_MAX and needed > interval * self._step_seconds:
+        while interval < _INTERVAL_MAX and seconds > interval * self._step_seconds:
             interval *= 2
         return interval
 
@@ -180,6 +189,8 @@ class StepCopier(threading.Thread):
             return
         began = time.monotonic()
         label = self._copier.copy_after_step(step, EACH_STEP, on_launched)
+        if (area := self._copier.area) is not None:
+            area.set_send_every(self.send_every)
         if label is not None or self._device.first is None:
             self._copy_seconds = _average(self._copy_seconds, time.monotonic() - began)
         elif not self._was_overtaken:

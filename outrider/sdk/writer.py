@@ -1,60 +1,47 @@
-"""Write copies to disk, in threads of their own.
+"""Write a rank's copies to the shared folder, and wait until the snapshot is complete."""
 
-Storage that hangs then stops neither the training nor the side thread.
-"""
-
-import collections
 import math
-import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Final, Literal
+from typing import Final
 
-from outrider.sdk import launcher_notes
-from outrider.sdk.area import EACH_STEP, CopyArea, Label
-from outrider.sdk.copier import Copier
+from outrider.sdk.area import CopyArea, Label
+from outrider.sdk.rank_states import RankStates
 from outrider.sdk.settings import Limits
+from outrider.snapshots.commit_watch import GROWTH_SECONDS, CommitWatch
 from outrider.snapshots.digest import digest
 from outrider.snapshots.errors import (
     DifferentStateError,
     NotFiniteError,
     SnapshotError,
-    StaleFenceError,
     UnknownReplicaError,
 )
-from outrider.snapshots.layout import FORMAT_VERSION, shard_name, step_name
-from outrider.snapshots.manifest import ShardEntry
+from outrider.snapshots.fence import check_fence
+from outrider.snapshots.layout import FORMAT_VERSION, shard_name, step_name, turn_name
+from outrider.snapshots.manifest import ShardEntry, to_json
 from outrider.snapshots.publish import (
     SnapshotSpec,
-    begun_steps,
-    try_complete,
-    unfinished_shards,
+    why_skipped,
+    write_entry,
     write_shard,
 )
 from outrider.snapshots.retention import prune
-from outrider.snapshots.shard import checksums, read_facts
+from outrider.snapshots.shard import checksums, read_facts, read_header, readable_digest
+from outrider.snapshots.shard_digests import shard_digests
 from outrider.snapshots.soundness import check_changed, why_not_finite
+from outrider.snapshots.turns import Turn
 
-#: One periodic snapshot that hangs in storage, and an emergency snapshot beside it.
-_THREADS_MAX = 2
 _POLL_SECONDS = 0.02
-#: The last rank to write completes the snapshot at once; the others only learn of it later.
+#: Thousands of ranks may be reading the same file. The one that completes the snapshot looks ten
+#: times as often.
 _POLL_SECONDS_A_RANK = 0.00025
-_POLL_SECONDS_MAX = 1.0
+_POLL_SECONDS_MAX = 0.5
 #: All shards are there, but it is not known yet whether one rank's state can replace another's.
 _REPLICA_POLL_SECONDS = 0.2
-#: Interval at which a rank looks whether others are still writing.
-_OTHERS_SECONDS = 1.0
-
-Reason = Literal["", "fenced", "different_state", "not_finite"]
-_NO_REASON: Final[Reason] = ""
-_REASONS: Final[dict[type[SnapshotError], Reason]] = {
-    StaleFenceError: "fenced",
-    DifferentStateError: "different_state",
-    NotFiniteError: "not_finite",
-}
+#: The note of a rank that has written the shard for its replicas.
+_WRITTEN: Final = b"written"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -67,6 +54,8 @@ class WriteRequest:
         stuck_seconds: the deadline moves while a rank has made progress within this time.
         keep: snapshots to keep.
         number: of the agent's command; 0 or below: there was none.
+        has_replicas: other ranks may be about to write the same bits.
+        fetch: returns the copy of a step that the rank's node holds for sending, or None.
     """
 
     label: Label
@@ -79,23 +68,8 @@ class WriteRequest:
     stuck_seconds: float = Limits().stuck_seconds
     keep: int
     number: int = 0
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class WriteResult:
-    """Result of a request: the MANIFEST of the committed snapshot, or an error.
-
-    Attributes:
-        reason: `fenced` (a newer attempt has replaced this one), `different_state` (the ranks do
-            not hold the same state, so none can replace another), `not_finite` (a loss or a
-            parameter is NaN or infinite), or empty: storage or time.
-    """
-
-    request: WriteRequest
-    seconds: float
-    manifest: Path | None = None
-    error: str = ""
-    reason: Reason = ""
+    has_replicas: bool = False
+    fetch: Callable[[int], memoryview | None] | None = None
 
 
 class WriteProgress:
@@ -104,9 +78,8 @@ class WriteProgress:
     def __init__(self, request: WriteRequest) -> None:
         self.request = request
         self.until = time.monotonic() + request.stuck_seconds
-        self._others: dict[str, int] = {}
+        self._others: Collection[tuple[str, int]] = ()
         self._others_until = 0.0
-        self._look_at = 0.0
 
     def advanced(self) -> None:
         """Note progress of this rank's own shard."""
@@ -115,170 +88,14 @@ class WriteProgress:
     def written(self) -> None:
         """Note that this rank has nothing more to write."""
         self.until = self._others_until
-        self._look_at = time.monotonic() + _OTHERS_SECONDS / 2
 
-    def others_write(self, now: float) -> bool:
-        """Return whether other ranks' shards are growing."""
-        if now >= self._look_at:
-            self._look_at = now + _OTHERS_SECONDS
-            others = unfinished_shards(self.request.spec)
-            if others != self._others:
-                self._others = others
-                self._others_until = now + self.request.stuck_seconds if others else 0.0
-            self.until = self._others_until
+    def others_write(self, now: float, unfinished: Collection[tuple[str, int]]) -> bool:
+        """Return whether other ranks' shards, given with their sizes, are growing."""
+        if unfinished != self._others:
+            self._others = unfinished
+            self._others_until = now + self.request.stuck_seconds if unfinished else 0.0
+        self.until = self._others_until
         return now < self.until
-
-
-class SnapshotWriter:
-    """Starts requests and collects results.
-
-    Called by the side thread and, to start a periodic snapshot, by the training thread.
-
-    Attributes:
-        last_seconds: how long the last periodic snapshot took until it was committed; 0: none was.
-    """
-
-    def __init__(
-        self, copier: Copier, before_emergency: Callable[[int], None] = lambda _: None
-    ) -> None:
-        self._copier = copier
-        self._before_emergency = before_emergency
-        self._progress: dict[threading.Thread, WriteProgress] = {}
-        self._threads: list[threading.Thread] = []
-        self._results: collections.deque[WriteResult] = collections.deque(maxlen=64)
-        #: Threads that copy or scan memory with torch, or are about to.
-        self._computing: set[threading.Thread] = set()
-        self._note_at = 0.0
-        self._committed = ""
-        self.last_seconds = 0.0
-
-    def busy(self) -> bool:
-        """Return whether a copy is being written now."""
-        return any(thread.is_alive() for thread in self._threads)
-
-    def progressing(self) -> list[WriteRequest]:
-        """Return the requests that are being written and make progress; tell the launcher."""
-        now = time.monotonic()
-        found = [one.request for one in list(self._progress.values()) if now < one.until]
-        if found and now >= self._note_at:
-            self._note_at = now + launcher_notes.WRITING_SECONDS / 2
-            launcher_notes.note_writing()
-        return found
-
-    def join(self, thread: threading.Thread, seconds: float) -> None:
-        """Wait for a thread, until no write has made progress for `seconds`."""
-        deadline = time.monotonic() + seconds
-        while thread.is_alive() and time.monotonic() < deadline:
-            thread.join(_POLL_SECONDS)
-            if self.progressing():
-                deadline = time.monotonic() + max(seconds, 2 * _POLL_SECONDS)
-
-    def join_all(self, seconds: float) -> None:
-        """Wait for all writes, as `join` does."""
-        for thread in list(self._threads):
-            self.join(thread, seconds)
-
-    def has_committed(self, step: int) -> bool:
-        """Return whether the last snapshot that this rank saw complete is of this step."""
-        return self._committed == step_name(step)
-
-    def wait(self, deadline: float | None = None) -> None:
-        """Wait for all writes, until `deadline` in monotonic seconds at most."""
-        for thread in list(self._threads):
-            thread.join(None if deadline is None else max(0.0, deadline - time.monotonic()))
-
-    def wait_for_torch(self) -> None:
-        """Wait until the threads have only storage left to wait for.
-
-        One that is inside torch when the interpreter ends aborts the process.
-        """
-        while any(one.is_alive() for one in list(self._computing)):
-            time.sleep(_POLL_SECONDS)
-
-    def _check(self, entry: ShardEntry, data: memoryview) -> None:
-        check_finite(entry, data)
-        self._computing.discard(threading.current_thread())
-
-    def start(self, request: WriteRequest) -> bool:
-        """Begin to write a copy; return False if too many writes hang already."""
-        area = self._copier.area
-        if area is None or sum(one.is_alive() for one in self._threads) >= _THREADS_MAX:
-            return False
-        self._copier.pin(request.label.half)
-        thread = threading.Thread(
-            target=self._run, args=(area, request), name="outrider-publish", daemon=True
-        )
-        self._computing.add(thread)
-        thread.start()
-        self._threads = [*filter(threading.Thread.is_alive, self._threads), thread]
-        return True
-
-    def write_here(self, request: WriteRequest) -> None:
-        """Write a copy in the calling thread: an interpreter that is ending starts no new one."""
-        if (area := self._copier.area) is not None:
-            self._copier.pin(request.label.half)
-            self._computing.add(threading.current_thread())
-            self._run(area, request)
-
-    def results(self) -> list[WriteResult]:
-        """Return the results since the last call."""
-        found = []
-        while self._results:
-            found.append(self._results.popleft())
-        return found
-
-    def _run(self, area: CopyArea, request: WriteRequest) -> None:
-        began = time.monotonic()
-        manifest = None
-        error = ""
-        reason = _NO_REASON
-        pinned = True
-        progress = self._progress[threading.current_thread()] = WriteProgress(request)
-        try:
-            if request.cause == "emergency":
-                self._before_emergency(request.label.step)
-            if request.cause == "periodic" and request.label.cause == EACH_STEP:
-                # Both halves are needed for the next steps, however long the storage takes.
-                area = _private_copy(area, request.label)
-                self._copier.unpin(request.label.half)
-                pinned = False
-            manifest = write(area, request, began, check=self._check, progress=progress)
-        except SnapshotError as refused:
-            error = str(refused)
-            reason = next(
-                (name for kind, name in _REASONS.items() if isinstance(refused, kind)), _NO_REASON
-            )
-        except OSError as trouble:
-            error = f"{trouble.filename or request.spec.folder}: {trouble.strerror}"
-        except Exception as bug:  # monitoring must not stop the training
-            error = repr(bug)
-        finally:
-            del self._progress[threading.current_thread()]
-            self._computing.discard(threading.current_thread())
-            if pinned:
-                self._copier.unpin(request.label.half)
-        seconds = time.monotonic() - began
-        if manifest is not None:
-            self._committed = manifest.parent.name
-        if manifest is not None and request.cause == "periodic":
-            self.last_seconds = seconds
-        self._results.append(
-            WriteResult(
-                request=request, seconds=seconds, manifest=manifest, error=error, reason=reason
-            )
-        )
-
-
-def _private_copy(area: CopyArea, label: Label) -> CopyArea:
-    """Return an area with this copy alone. torch copies without the interpreter's lock."""
-    import torch
-
-    private = CopyArea.private(label.length)
-    target, source = (
-        torch.frombuffer(one.view(label), dtype=torch.uint8) for one in (private, area)
-    )
-    target.copy_(source)
-    return private
 
 
 def write(
@@ -306,64 +123,146 @@ def write(
         OSError: the storage is full, read-only or unreachable.
     """
     progress = progress or WriteProgress(request)
-    _write_label(area, request.label, check, progress)
+    spec = request.spec
+    shards = _Shards(area, check, progress)
+    shards.write(request.label)
     # The other ranks may need as long for their shards.
-    allowed = request.deadline - began
-    deadline = time.monotonic() + allowed
-    written = {request.label.step}
-    writers = len(request.spec.expected)
+    deadline = time.monotonic() + request.deadline - began
     half_time = max(0.0, request.deadline - began) / 2
     patience_over = began + min(request.patience_seconds, half_time)
-    while True:
-        now = time.monotonic()
-        pause = _POLL_SECONDS
-        missing: SnapshotError | None = None
-        manifest = None
+    watch = CommitWatch(spec, request.label.step, request.cause)
+    try:
+        while True:
+            now = time.monotonic()
+            state = watch.poll(now, patience_over=now >= patience_over)
+            if state.manifest is not None:
+                _prune(request)
+                return state.manifest
+            if state.error is not None and not _may_pass(state.error, request):
+                raise state.error
+            if request.cause == "periodic" and (why := why_skipped(spec)):
+                raise SnapshotError(f"step {request.label.step}: {why}")
+            if request.cause == "emergency" and progress.others_write(now, state.unfinished):
+                deadline = max(deadline, now + 2 * GROWTH_SECONDS)
+            if now >= deadline:
+                watch.leave()
+                late = f"step {request.label.step}: not complete before the deadline"
+                raise state.error or SnapshotError(late)
+            if not shards.write_more(state.begun, now):
+                share = _POLL_SECONDS_A_RANK * spec.world / (10 if watch.looks_itself else 1)
+                pause = _REPLICA_POLL_SECONDS if state.error else _POLL_SECONDS
+                time.sleep(max(pause, min(_POLL_SECONDS_MAX, share)))
+    except OSError:
+        watch.leave()
+        raise
+
+
+def _may_pass(error: SnapshotError, request: WriteRequest) -> bool:
+    """Return whether a snapshot may still be completed: a lost rank's node may be writing."""
+    is_emergency = request.cause != "periodic"
+    return isinstance(error, UnknownReplicaError) or (
+        is_emergency and isinstance(error, DifferentStateError)
+    )
+
+
+class _Shards:
+    """Writes the copies of one rank, but for those whose bits another rank writes."""
+
+    def __init__(
+        self,
+        area: CopyArea,
+        check: Callable[[ShardEntry, memoryview], None] | None,
+        progress: WriteProgress,
+    ) -> None:
+        self._area = area
+        self._check = check
+        self._progress = progress
+        self._request = progress.request
+        self._steps: set[int] = set()
+        self._asked: set[int] = set()
+        #: Copies that are left to another rank for as long as it makes progress.
+        self._left: dict[Label, tuple[ShardEntry, Turn]] = {}
+
+    def write(self, label: Label) -> None:
+        """Write a copy, or its entry alone."""
+        request = self._request
+        spec = request.spec
+        self._steps.add(label.step)
+        with self._area.view(label) as data:
+            entry = self._checked_entry(data)
+            turn = None
+            if request.has_replicas and entry["same_as"]:
+                name = turn_name(entry["same_as"].partition(":")[2], spec.fence)
+                turn = Turn(spec.folder / step_name(label.step) / name)
+                check_fence(spec.root, spec.job, spec.fence)
+            if turn and not turn.take(time.monotonic()) and _is_published(entry, data, spec):
+                write_entry(spec, entry | {"file": ""})
+                self._left[label] = entry, turn
+            else:
+                self._write_shard(entry, data, turn)
+        self._progress.written()
+
+    def write_more(self, begun: Collection[int], now: float) -> bool:
+        """Write a step that other ranks have begun, or one whose writer has stopped, if any."""
+        for label in self._area.whole():
+            if label in self._left:
+                entry, turn = self._left[label]
+                if turn.note != _WRITTEN and turn.take(now):
+                    del self._left[label]
+                    with self._area.view(label) as data:
+                        self._write_shard(entry, data, turn)
+                    self._progress.written()
+                    return True
+            is_wanted = label.step in begun and label.step not in self._steps
+            if is_wanted and label.attempt == self._request.label.attempt:
+                self.write(label)
+                return True
+        # A lost node's partner has only the steps that were sent.
+        for step in sorted(set(begun) - self._steps - self._asked, reverse=True):
+            self._asked.add(step)
+            if self._request.fetch and (held := self._request.fetch(step)) is not None:
+                self._write_shard(self._checked_entry(held), held, None)
+                self._progress.written()
+                return True
+        return False
+
+    def _checked_entry(self, data: memoryview) -> ShardEntry:
+        # Hashing and checking cannot hang, and take seconds for each GB.
+        self._progress.until = math.inf
+        entry = _entry(data, self._request)
+        if self._check is not None:
+            self._check(entry, data)
+        self._progress.advanced()
+        check_changed(self._request.spec.folder, entry)
+        return entry
+
+    def _write_shard(self, entry: ShardEntry, data: memoryview, turn: Turn | None) -> None:
+        def advanced() -> None:
+            self._progress.advanced()
+            if turn is not None:
+                turn.advance()
+
         try:
-            manifest = try_complete(request.spec, patience_over=now >= patience_over)
-        except (UnknownReplicaError, DifferentStateError) as error:
-            if isinstance(error, DifferentStateError) and request.cause == "periodic":
-                raise
-            # The node of a lost rank may still be writing the rank's copy.
-            missing = error
-            pause = _REPLICA_POLL_SECONDS
-        if manifest is not None:
-            _prune(request)
-            return manifest
-        if request.cause == "emergency" and progress.others_write(now):
-            deadline = max(deadline, now + 2 * _OTHERS_SECONDS)
-        if now >= deadline:
-            if missing is not None:
-                raise missing
-            raise SnapshotError(f"step {request.label.step}: not complete before the deadline")
-        older = [one for one in area.whole() if one.attempt == request.label.attempt]
-        for label in older:
-            if label.step not in written and label.step in begun_steps(request.spec):
-                _write_label(area, label, check, progress)
-                pause = 0.0
-                written.add(label.step)
-        if pause:  # thousands of ranks may be reading the same folder
-            pause = max(pause, min(_POLL_SECONDS_MAX, _POLL_SECONDS_A_RANK * writers))
-        time.sleep(pause)
+            advanced()
+            write_shard(self._request.spec, entry, data, advanced)
+        except OSError:
+            if turn is not None:
+                turn.give_up()
+            raise
+        if turn is not None:
+            turn.advance(_WRITTEN)
 
 
-def _write_label(
-    area: CopyArea,
-    label: Label,
-    check: Callable[[ShardEntry, memoryview], None] | None,
-    progress: WriteProgress,
-) -> None:
-    request = progress.request
-    # Hashing and checking cannot hang, and take seconds for each GB.
-    progress.until = math.inf
-    with area.view(label) as data:
-        entry = _entry(data, request)
-        if check is not None:
-            check(entry, data)
-        progress.advanced()
-        check_changed(request.spec.folder, entry)
-        write_shard(request.spec, entry, data, progress.advanced)
-    progress.written()
+def _is_published(entry: ShardEntry, data: memoryview, spec: SnapshotSpec) -> bool:
+    """Return whether the shared folder has all that a shard has of its rank's own state."""
+    tensors, _, start = read_header(data, "copy")
+    own = {
+        name.removeprefix("loop/"): data[start:][slice(*one["data_offsets"])].tobytes()
+        for name, one in tensors.items()
+        if name.startswith("loop/")
+    }
+    kept = RankStates(spec.folder, entry["slot"]).published(entry["step"], entry.get("held", {}))
+    return "end" in own and own.items() <= kept.items()
 
 
 def check_finite(entry: ShardEntry, data: memoryview) -> None:
@@ -395,10 +294,17 @@ def _entry(data: memoryview, request: WriteRequest) -> ShardEntry:
     facts.pop("parameters", None)  # only programs that read the shard need the names
     facts.pop("fragments", None)
     facts.pop("takes_any_rng", None)
+    kind = readable_digest(data)
+    # The agent also writes copies of the last release's SDK, whose ranks then read the entry.
+    digests = shard_digests(data, kind) if "run" in facts else None
+    same = [
+        digests and digests.state,
+        *map(facts.get, ("held", "position", "overwritten", "frozen")),
+    ]
     return {
         **facts,
-        # The agent also writes copies that the SDK of an earlier release has made.
-        "format": FORMAT_VERSION if "run" in facts else 1,
+        "same_as": digest(memoryview(to_json(same)), kind) if digests else "",
+        "format": FORMAT_VERSION if digests else 1,
         "job": request.spec.job,
         "fence": request.spec.fence,
         "cause": request.cause,
@@ -406,7 +312,9 @@ def _entry(data: memoryview, request: WriteRequest) -> ShardEntry:
         "slot": request.slot,
         "file": shard_name(request.slot, request.spec.fence),
         "bytes": len(data),
-        "digest": digest(data),
-        "checksums": checksums(data, ("model/", "masters/", "optimizer/")),
+        "digest": digests.whole if digests else digest(data, kind),
+        "checksums": digests.checksums
+        if digests
+        else checksums(data, ("model/", "masters/", "optimizer/"), kind),
         "wall_time": time.time(),
     }

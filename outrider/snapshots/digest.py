@@ -1,6 +1,6 @@
 """Digests of snapshot bytes.
 
-xxh3 where the package xxhash is installed (16 GB/s), else BLAKE2b (about 1 GB/s).
+xxh3 (16 GB/s), or BLAKE2b (about 1 GB/s) where Outrider was installed without its dependencies.
 """
 
 import hashlib
@@ -22,11 +22,35 @@ _PIECE_BYTES = 4 << 20
 
 #: First key of a sealed JSON object: the digest of the object without this key.
 _SEAL: Final = re.compile(rb'\{"digest":"(blake2b_128:[0-9a-f]{32})",')
+SEAL_BYTES: Final = 57
+#: The kind that every installation can compute.
+SLOW_KIND: Final = "blake2b_128"
 
 
 class _Hash(Protocol):
-    def update(self, data: memoryview, /) -> object: ...
+    def update(self, data: bytes | memoryview, /) -> object: ...
     def hexdigest(self) -> str: ...
+
+
+def digest_kind() -> str:
+    """Return the fastest kind of digest that this process can compute."""
+    return "xxh3_128" if _FAST else SLOW_KIND
+
+
+class Digest:
+    """A digest of bytes that come in pieces; `str` returns it. See `digest` for the kinds."""
+
+    def __init__(self, kind: str | None = None) -> None:
+        self._kind = kind or digest_kind()
+        self._state = _new(self._kind)
+
+    def update(self, data: bytes | memoryview) -> None:
+        """Add the next bytes."""
+        for start in range(0, len(data), _PIECE_BYTES):
+            self._state.update(data[start : start + _PIECE_BYTES])
+
+    def __str__(self) -> str:
+        return f"{self._kind}:{self._state.hexdigest()}"
 
 
 def digest(data: memoryview, kind: str | None = None) -> str:
@@ -40,11 +64,9 @@ def digest(data: memoryview, kind: str | None = None) -> str:
         RestoreError: a kind that cannot be computed here.
         ValueError: an unknown kind.
     """
-    kind = kind or ("xxh3_128" if _FAST else "blake2b_128")
-    state = _new(kind)
-    for start in range(0, len(data), _PIECE_BYTES):
-        state.update(data[start : start + _PIECE_BYTES])
-    return f"{kind}:{state.hexdigest()}"
+    found = Digest(kind)
+    found.update(data)
+    return str(found)
 
 
 def matches(data: memoryview, expected: str) -> bool:
@@ -56,6 +78,13 @@ def seal(body: bytes) -> bytes:
     """Return a JSON object with its own digest as first key. `unseal` finds any damage."""
     own = digest(memoryview(body), "blake2b_128")
     return b'{"digest":"' + own.encode() + b'",' + body[1:]
+
+
+def seal_of(text: bytes) -> str:
+    """Return the digits of the digest in the first `SEAL_BYTES`. Raises ValueError without one."""
+    if (found := _SEAL.match(text)) is None:
+        raise ValueError("has no digest")
+    return found[1].decode().partition(":")[2]
 
 
 def unseal(text: bytes) -> tuple[bytes, bool]:
@@ -78,5 +107,5 @@ def _new(kind: str) -> _Hash:
     if kind == "xxh3_128" and _FAST:
         return cast(_Hash, xxhash.xxh3_128())
     if kind == "xxh3_128":
-        raise RestoreError("the snapshot has xxh3 digests: install outrider[fast]")
+        raise RestoreError("the snapshot has xxh3 digests: install xxhash")
     raise ValueError(f"digest of an unknown kind: {kind}")

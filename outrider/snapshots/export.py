@@ -41,7 +41,8 @@ from outrider.errors import InputError
 from outrider.snapshots.errors import RestoreError
 from outrider.snapshots.manifest import Fragment
 from outrider.snapshots.restore import SnapshotSet
-from outrider.snapshots.shard import ShardContents, StateDict, TensorPart, read_shard
+from outrider.snapshots.shard import ShardContents, StateDict, TensorPart, mapped, read_shard
+from outrider.snapshots.shard import checksums as tensor_checksums
 
 #: Offset of a part in the whole tensor.
 Offset = tuple[int, ...]
@@ -172,7 +173,8 @@ def _export(snapshot: SnapshotSet, folder: Path, without: tuple[str, ...]) -> in
     for number, slot in enumerate(owners):
         shard = snapshot.shard(slot)
         contents = read_shard(snapshot.folder / shard["file"], without)
-        values, checksums = _named_values(contents, shard["checksums"])
+        with mapped(snapshot.folder / shard["file"]) as data:
+            values, checksums = _named_values(contents, tensor_checksums(data, ("model/",)))
         flat, paths = flatten_state_dict(values)
         checkpoint.paths.update(paths)
         plan = SavePlan(checkpoint.add(flat, checksums))

@@ -1,12 +1,14 @@
 """Names of a job's snapshot files and folders."""
 
+import os
 import re
 from pathlib import Path
 from typing import Final
 
-#: Format 2 has what identifies the run, and the state of the loop, in each shard.
-FORMAT_VERSION: Final = 2
-FORMATS_READ: Final = (1, 2)
+#: Format 2 has what identifies the run, and the state of the loop, in each shard. Format 3 has
+#: checksums of groups of tensors instead of each, and entries of ranks that write no shard.
+FORMAT_VERSION: Final = 3
+FORMATS_READ: Final = (1, 2, 3)
 MANIFEST: Final = "MANIFEST.json"
 FENCE: Final = "FENCE"
 FENCE_COPY: Final = "FENCE.copy"
@@ -19,7 +21,7 @@ RANK_STATES: Final = "ranks"
 EXTENSION: Final = "safetensors"
 
 _STEP = re.compile(r"step-(\d{8,})")
-_ENTRY = re.compile(r"slot-(\d{5,})\.f(\d+)\.json")
+_ENTRY = re.compile(r"slot-(\d{5,})\.f(\d+)\.(json|same)")
 _JOB = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,127}")
 
 
@@ -59,9 +61,19 @@ def shard_name(slot: int, fence: int) -> str:
     return f"slot-{slot:05d}.f{fence}.{EXTENSION}"
 
 
-def entry_name(slot: int, fence: int | str) -> str:
-    """Return the name of a shard's entry: `slot-00000.f7.json`; "*" matches every fence."""
-    return f"slot-{slot:05d}.f{fence}.json"
+def entry_name(slot: int, fence: int | str, *, has_shard: bool = True) -> str:
+    """Return the name of an entry: `slot-00000.f7.json`, or `.same` if it has no shard."""
+    return f"slot-{slot:05d}.f{fence}.{'json' if has_shard else 'same'}"
+
+
+def skipped_name(fence: int) -> str:
+    """Return the name of the file which says that a rank leaves out a periodic snapshot."""
+    return f"SKIPPED.f{fence}"
+
+
+def turn_name(task: str, fence: int) -> str:
+    """Return the name of a turn (`outrider.snapshots.turns`)."""
+    return f".turn.{task}.f{fence}"
 
 
 def step_folders(folder: Path) -> list[tuple[int, Path]]:
@@ -72,11 +84,11 @@ def step_folders(folder: Path) -> list[tuple[int, Path]]:
     return sorted(found, reverse=True)
 
 
-def entry_files(step_folder: Path, fence: int) -> dict[int, Path]:
-    """Return slot -> entry file, of the entries written under `fence`."""
+def entry_files(step_folder: Path, fence: int) -> dict[int, str]:
+    """Return slot -> name of its entry under `fence`; of two, the one that has a shard."""
     found = {}
-    for path in step_folder.iterdir():
-        match = _ENTRY.fullmatch(path.name)
-        if match and int(match[2]) == fence:
-            found[int(match[1])] = path
+    for name in os.listdir(step_folder):
+        match = _ENTRY.fullmatch(name)
+        if match and int(match[2]) == fence and (match[3] == "json" or int(match[1]) not in found):
+            found[int(match[1])] = name
     return found

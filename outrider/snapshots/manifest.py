@@ -129,7 +129,10 @@ class ShardEntry(ShardFacts):
     """Description of one slot's shard, in a file beside it.
 
     Attributes:
-        checksums: digest of each tensor of model and optimizer.
+        file: of the shard; empty: the rank leaves it to another with the same `same_as`.
+        checksums: digests of groups of tensors (`outrider.snapshots.shard_digests`); before
+            format 3, of each tensor of model and optimizer.
+        same_as: equal on ranks of which one shard serves all.
     """
 
     format: int
@@ -141,6 +144,7 @@ class ShardEntry(ShardFacts):
     digest: str
     checksums: dict[str, str]
     wall_time: float
+    same_as: NotRequired[str]
 
 
 class ManifestShard(TypedDict):
@@ -149,6 +153,7 @@ class ManifestShard(TypedDict):
     Attributes:
         state: `own`, or `replica_of` another slot, whose shard this slot loads.
         same_random: kinds of generators that drew the same numbers as that slot's.
+        compared: this slot's own copy of the step had the same bits; the digest of that copy.
     """
 
     slot: int
@@ -159,6 +164,7 @@ class ManifestShard(TypedDict):
     checksums: NotRequired[dict[str, str]]
     replica_of: NotRequired[int]
     same_random: NotRequired[list[str]]
+    compared: NotRequired[str]
 
 
 class Manifest(TypedDict):
@@ -196,6 +202,10 @@ class Manifest(TypedDict):
     seeds: NotRequired[list[dict[str, int]]]
 
 
+#: Keys of a MANIFEST whose values have an item for each slot.
+BY_SLOT: Final = ("shards", "ranks", "classes", "seeds")
+#: Among checksums, that of the tensors that are not trained.
+BUFFERS: Final = "buffers"
 #: What all shards of one snapshot must have in common.
 COMMON: Final = (
     "format",
@@ -242,8 +252,7 @@ def build_manifest(
     Args:
         found: slot -> entry.
         known: slot -> records of what it held, for each slot in `found`.
-        replaced: slot without an entry -> the slot in `found` that holds the same state
-            (`outrider.snapshots.replicas.find_substitutes`).
+        replaced: slot without a shard -> the slot in `found` whose shard has the same state.
         seeds: of the random generators of slots without an entry, if they are their own.
 
     Raises:
@@ -263,7 +272,7 @@ def build_manifest(
     classes = _classes(known)
     differing = _differing(found, classes)
     for slot, owner in sorted(replaced.items()):
-        if classes[owner] in differing:
+        if slot not in found and classes[owner] in differing:
             raise DifferentStateError(
                 f"step {first['step']}: the ranks hold different states, so none can replace rank "
                 f"{slot}"
@@ -309,18 +318,20 @@ def _value(entry: Mapping[str, object], key: str) -> object:
 
 
 def _shard(slot: int, found: dict[int, ShardEntry], owner: int) -> ManifestShard:
-    entry = found.get(slot) or found[owner]
+    entry = found[owner]
     shard: ManifestShard = {
         "slot": slot,
         "file": entry["file"],
         "bytes": entry["bytes"],
         "digest": entry["digest"],
-        "state": "own" if slot in found else "replica_of",
+        "state": "own" if slot == owner else "replica_of",
     }
-    if slot in found:
+    if slot == owner:
         shard["checksums"] = entry["checksums"]
     else:
         shard["replica_of"] = owner
+        if slot in found:
+            shard["compared"] = found[slot]["digest"]
     return shard
 
 
@@ -342,12 +353,12 @@ def _differing(found: dict[int, ShardEntry], classes: Mapping[int, int]) -> set[
     return {
         classes[slot]
         for slot, entry in found.items()
-        if _compared(entry) != _compared(found[classes[slot]])
+        if classes[slot] != slot and _compared(entry) != _compared(found[classes[slot]])
     }
 
 
 def _compared(entry: ShardEntry) -> tuple[Any, dict[str, str]]:
     """Return the data's position, and the checksums without those of the buffers."""
-    buffers = set(entry.get("buffers", ()))
+    buffers = {BUFFERS, *entry.get("buffers", ())}
     checksums = {name: one for name, one in entry["checksums"].items() if name not in buffers}
     return entry.get("position", entry["data"]), checksums

@@ -1,9 +1,10 @@
 """Write a rank's shard to the shared folder, and complete the snapshot.
 
-Each rank writes its shard and then, beside it, the entry. Any rank that finds all entries links the
-MANIFEST; the ranks communicate through the folder only. Survivors of a failure may have finished
-step k or k-1. Each step's folder then has a part of the entries, and the newest folder is completed
-in which every slot has a shard, or a replica that holds the same state. Steps are never mixed.
+Each rank writes its shard and then, beside it, the entry; of ranks with the same bits one writes
+the shard, the others an entry alone. A rank that finds all entries links the MANIFEST; the ranks
+communicate through the folder only. Survivors of a failure may have finished step k or k-1. Each
+step's folder then has a part of the entries, and the newest folder is completed in which every slot
+has a shard, or a replica that holds the same state. Steps are never mixed.
 """
 
 import contextlib
@@ -25,6 +26,7 @@ from outrider.snapshots.layout import (
     entry_files,
     entry_name,
     job_folder,
+    skipped_name,
     step_folders,
     step_name,
 )
@@ -35,6 +37,7 @@ from outrider.snapshots.manifest import (
     read_entry,
     to_json,
 )
+from outrider.snapshots.manifest_index import write_index
 
 #: Step folders in which the entries of one snapshot are searched. Survivors differ by one step, and
 #: two is refused; the rest is margin.
@@ -97,9 +100,37 @@ def write_shard(
     with contextlib.suppress(FileExistsError), contextlib.closing(pieces()) as chunks:
         files.write_new(folder / entry["file"], chunks)
     on_progress()
+    write_entry(spec, entry)
+
+
+def write_entry(spec: SnapshotSpec, entry: ShardEntry) -> None:
+    """Write an entry into its step's folder, unless it exists. Raises as `write_shard` does."""
     check_fence(spec.root, spec.job, spec.fence)
+    name = entry_name(entry["slot"], spec.fence, has_shard=bool(entry["file"]))
     with contextlib.suppress(FileExistsError):
-        files.write_new(folder / entry_name(entry["slot"], spec.fence), [to_json(entry)])
+        files.write_new(spec.folder / step_name(entry["step"]) / name, [to_json(entry)])
+
+
+def write_skipped(spec: SnapshotSpec, why: str) -> None:
+    """Let the ranks that write the periodic snapshot `spec.step` know that it lacks a shard.
+
+    Raises as `write_shard` does.
+    """
+    assert spec.step is not None
+    check_fence(spec.root, spec.job, spec.fence)
+    folder = spec.folder / step_name(spec.step)
+    folder.mkdir(parents=True, exist_ok=True)
+    with contextlib.suppress(FileExistsError):
+        files.write_new(folder / skipped_name(spec.fence), [why.encode()])
+
+
+def why_skipped(spec: SnapshotSpec) -> str:
+    """Return what `write_skipped` was given; empty: no rank has left this snapshot out."""
+    assert spec.step is not None
+    try:
+        return (spec.folder / step_name(spec.step) / skipped_name(spec.fence)).read_text("utf-8")
+    except FileNotFoundError:
+        return ""
 
 
 def try_complete(spec: SnapshotSpec, *, patience_over: bool) -> Path | None:
@@ -118,32 +149,56 @@ def try_complete(spec: SnapshotSpec, *, patience_over: bool) -> Path | None:
         UnknownReplicaError: only the proof is missing that a missing slot has a replica; try again
             later.
     """
-    found = _find_entries(spec)
-    if not found:
-        return None
-    for step in found:
-        path = spec.folder / step_name(step) / MANIFEST
-        if path.exists() and _fence_of(path) == spec.fence:
-            return path
-    if max(found) - min(found) >= 2 and not spec.copied:
-        raise SnapshotError(
-            f"the ranks have finished steps {sorted(found)}: two or more apart is not one snapshot"
-        )
-    present = {slot for slots in found.values() for slot in slots}
-    if not (spec.expected <= present or patience_over):
-        return None
-    return _complete_newest(spec, found)
+    return Commit(spec).try_complete(patience_over=patience_over)
 
 
-def begun_steps(spec: SnapshotSpec) -> set[int]:
-    """Return the steps of which a rank has written its shard for this snapshot."""
-    return set(_find_entries(spec))
+class Commit:
+    """Tries to complete one snapshot, and reads each entry once however often it tries.
+
+    Attributes:
+        begun: steps of which a rank had written its entry at the last try.
+    """
+
+    def __init__(self, spec: SnapshotSpec) -> None:
+        self.begun = frozenset[int]()
+        self._spec = spec
+        self._entries: dict[tuple[int, str], ShardEntry] = {}
+
+    def try_complete(self, *, patience_over: bool) -> Path | None:
+        """Do as the function `try_complete`."""
+        spec = self._spec
+        found = _find_entries(spec)
+        self.begun = frozenset(found)
+        if not found:
+            return None
+        for step in found:
+            path = spec.folder / step_name(step) / MANIFEST
+            if path.exists() and _fence_of(path) == spec.fence:
+                return path
+        if max(found) - min(found) >= 2 and not spec.copied:
+            raise SnapshotError(
+                f"the ranks have finished steps {sorted(found)}: two or more apart is not one "
+                "snapshot"
+            )
+        # Read while the slowest ranks still write.
+        entries = {step: self._read(step, names) for step, names in found.items()}
+        present = {slot for slots in entries.values() for slot in _owners(slots)}
+        if not present or not (spec.expected <= present or patience_over):
+            return None
+        return _complete_newest(spec, entries)
+
+    def _read(self, step: int, names: dict[int, str]) -> dict[int, ShardEntry]:
+        folder = self._spec.folder / step_name(step)
+        for name in names.values():
+            if (step, name) not in self._entries:
+                self._entries[step, name] = read_entry(folder / name)
+        return {slot: self._entries[step, name] for slot, name in names.items()}
 
 
 def unfinished_shards(spec: SnapshotSpec) -> dict[str, int]:
     """Return name -> size of the few first files in which shards of this snapshot are written."""
     found: dict[str, int] = {}
-    for _, folder in step_folders(spec.folder)[:_FOLDERS_MAX]:
+    for _, folder in _folders(spec):
         for path in sorted(folder.glob(f".*.f{spec.fence}.{EXTENSION}.*"))[:_FOLDERS_MAX]:
             with contextlib.suppress(OSError):
                 found[path.name] = path.stat().st_size
@@ -152,27 +207,44 @@ def unfinished_shards(spec: SnapshotSpec) -> dict[str, int]:
 
 def has_written(spec: SnapshotSpec, slot: int) -> bool:
     """Return whether this slot has a shard of any step of this snapshot."""
-    return any(slot in slots for slots in _find_entries(spec).values())
+    return any((folder / entry_name(slot, spec.fence)).exists() for _, folder in _folders(spec))
 
 
-def _complete_newest(spec: SnapshotSpec, found: dict[int, dict[int, Path]]) -> Path:
+def _owners(entries: dict[int, ShardEntry]) -> dict[int, int]:
+    """Return slot -> slot whose shard has its bits, of those for which one is written."""
+    written = {slot: slot for slot in sorted(entries, reverse=True) if entries[slot]["file"]}
+    by_state = {entries[slot].get("same_as"): slot for slot in written}
+    return {
+        slot: by_state[entry["same_as"]]
+        for slot, entry in entries.items()
+        if not entry["file"] and entry["same_as"] in by_state
+    } | written
+
+
+def _complete_newest(spec: SnapshotSpec, found: dict[int, dict[int, ShardEntry]]) -> Path:
     """Link the MANIFEST of the newest step at which every slot has a shard or a replica."""
     errors: list[SnapshotError] = []
-    for step in sorted(found, reverse=True):
-        entries = {slot: read_entry(path) for slot, path in found[step].items()}
+    for step, entries in sorted(found.items(), reverse=True):
+        owners = _owners(entries)
+        if waiting := entries.keys() - owners.keys():
+            errors.append(
+                UnknownReplicaError(f"the state of rank {min(waiting)} is not written yet")
+            )
+            continue
         known = {slot: _records_of(spec, entry) for slot, entry in entries.items()}
         try:
-            replaced = replicas.find_substitutes(spec.folder, known, spec.world, spec.recorded_at)
+            lost = replicas.find_substitutes(spec.folder, known, spec.world, spec.recorded_at)
         except (DifferentStateError, UnknownReplicaError) as error:
             errors.append(error)
             continue
+        lost = {slot: owners[substitute] for slot, substitute in lost.items()}
         infos = {
-            slot: replicas.read_rank(spec.folder, slot).info
-            for slot in {*replaced, *replaced.values()}
+            slot: replicas.read_rank(spec.folder, slot).info for slot in {*lost, *lost.values()}
         }
-        seeds = {slot: infos[slot].seeds for slot in replaced}
+        seeds = {slot: infos[slot].seeds for slot in lost}
+        replaced = {slot: owner for slot, owner in owners.items() if slot != owner} | lost
         manifest = build_manifest(entries, known, replaced, seeds)
-        for slot, owner in replaced.items():
+        for slot, owner in lost.items():
             if same := infos[slot].drawn.items() & infos[owner].drawn.items():
                 manifest["shards"][slot]["same_random"] = sorted(kind for kind, _ in same)
         return _link(spec, step, manifest)
@@ -185,13 +257,16 @@ def _records_of(spec: SnapshotSpec, entry: ShardEntry) -> replicas.Records:
     return replicas.records(spec.folder, entry["slot"])
 
 
-def _find_entries(spec: SnapshotSpec) -> dict[int, dict[int, Path]]:
-    """Return step -> slot -> entry file, of this snapshot."""
-    found = {}
-    folders = step_folders(spec.folder)[:_FOLDERS_MAX]
+def _folders(spec: SnapshotSpec) -> list[tuple[int, Path]]:
     if spec.step is not None:
-        folders = [(spec.step, spec.folder / step_name(spec.step))]
-    for step, folder in folders:
+        return [(spec.step, spec.folder / step_name(spec.step))]
+    return step_folders(spec.folder)[:_FOLDERS_MAX]
+
+
+def _find_entries(spec: SnapshotSpec) -> dict[int, dict[int, str]]:
+    """Return step -> slot -> name of its entry, of this snapshot."""
+    found = {}
+    for step, folder in _folders(spec):
         with contextlib.suppress(FileNotFoundError):
             if slots := entry_files(folder, spec.fence):
                 found[step] = slots
@@ -201,6 +276,8 @@ def _find_entries(spec: SnapshotSpec) -> dict[int, dict[int, Path]]:
 def _link(spec: SnapshotSpec, step: int, manifest: Manifest) -> Path:
     path = spec.folder / step_name(step) / MANIFEST
     body = seal(to_json(manifest))
+    check_fence(spec.root, spec.job, spec.fence)
+    write_index(path.parent, manifest, body)
     for _ in range(3):
         check_fence(spec.root, spec.job, spec.fence)
         with contextlib.suppress(FileExistsError):

@@ -5,35 +5,47 @@ state and data position at the end of some steps, which are the same on all rank
 
     <root>/<job>/replicas/slot-00003.json
         {"held": {"0": "6c1f..", "1": "90ab.."}, "node": "n7", "every": 1, "seeds": {}}
-    <root>/<job>/replicas/holders.json
-        {"step": 1, "first": [0, 1, 0, 1], "copied": [], "every": 1, "partners": {}}
 
 Whoever completes a snapshot reads the files of the slots without a shard of their own. Pipeline
 stages, tensor-parallel slices and partitioned optimizers have equal names and shapes on every rank,
 but other values. Ranks that begin with equal states may diverge later (models that are averaged now
 and then, data files of different length), so the newest common step counts.
 
-Slot 0 compares all ranks and writes `holders.json`. The other ranks read there who writes periodic
-snapshots, and who must copy its state at every step because no other rank has it.
+Slot 0 compares all ranks and writes the result (`outrider.snapshots.holders`). The other ranks read
+there who writes periodic snapshots, and who must copy its state at every step because no other rank
+has it.
 """
 
-import hashlib
 import json
 import math
-import sys
 from collections.abc import Mapping
-from dataclasses import dataclass, field
 from pathlib import Path
 from types import MappingProxyType
 from typing import Any, Final, NamedTuple
 
 from outrider.snapshots import files
 from outrider.snapshots.errors import DifferentStateError, SnapshotError, UnknownReplicaError
+from outrider.snapshots.holders import (
+    FOLDER,
+    HOLDERS,
+    LAST_HOLDERS,
+    Holders,
+    Schedule,
+    read_holders,
+    remove_holders,
+    write_holders,
+)
 
-FOLDER: Final = "replicas"
-HOLDERS: Final = "holders.json"
-#: The same, but kept for the next attempt, which finds the copies in memory by it.
-LAST_HOLDERS: Final = "last-holders.json"
+__all__ = [
+    "FOLDER",
+    "HOLDERS",
+    "LAST_HOLDERS",
+    "Holders",
+    "Schedule",
+    "read_holders",
+    "write_holders",
+]
+
 #: Ways of pairing the nodes that are compared.
 _PAIRINGS_MAX: Final = 16
 #: Ranks are at most a step apart, but one may have ended before it wrote its newest record.
@@ -52,51 +64,6 @@ class StateRecord(NamedTuple):
     fingerprint: str
 
 
-class Schedule(NamedTuple):
-    """Steps of periodic snapshots: `first`, and then each `every` steps; 0: none."""
-
-    first: int = 0
-    every: int = 0
-
-    def after(self, step: int) -> int:
-        """Return the first of these steps that is later than `step`."""
-        if not self.every:
-            return sys.maxsize
-        return max(self.first, step + 1 + (self.first - step - 1) % self.every)
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Holders:
-    """Which ranks held the same state when all were compared last.
-
-    Attributes:
-        step: at whose end they were compared; -1: not yet.
-        first: by slot, the lowest slot with the same state.
-        copied: slots that copy their state while they train, after the steps whose numbers are
-            divisible by `every`: one for each different state, if one of them would be lost with
-            its node.
-        partners: node -> the node that keeps copies of its ranks' states too.
-        keepers: slot -> `address:port` at which that node hands its copies out.
-        copies_key: secret of this attempt, for which it does so. Those who can read it can read the
-            job's snapshots too.
-        schedule: of periodic snapshots whose interval is in seconds.
-    """
-
-    step: int = -1
-    first: tuple[int, ...] = ()
-    copied: frozenset[int] = frozenset()
-    every: int = 1
-    partners: Mapping[str, str] = field(default_factory=dict)
-    keepers: Mapping[int, str] = field(default_factory=dict)
-    copies_key: str = ""
-    schedule: Schedule = field(default_factory=Schedule)
-
-    @property
-    def series(self) -> str:
-        """A name for this attempt's copies that does not reveal the key."""
-        return hashlib.blake2s(self.copies_key.encode(), digest_size=8).hexdigest()
-
-
 class RankInfo(NamedTuple):
     """Facts about a rank that the others need when it is lost.
 
@@ -108,6 +75,7 @@ class RankInfo(NamedTuple):
         copies_at: `address:port` at which the node keeps copies for others; empty: nowhere.
         always_copy: the script wants copies after each step also of states with replicas.
         drawn: digest of each kind of random generator after the attempt's first step.
+        send_every: how often its node could send a copy to another.
     """
 
     node: str = ""
@@ -117,6 +85,7 @@ class RankInfo(NamedTuple):
     copies_at: str = ""
     always_copy: bool = False
     drawn: Mapping[str, str] = MappingProxyType({})
+    send_every: int = 1
 
 
 NO_INFO: Final = RankInfo()
@@ -153,7 +122,7 @@ def remove_records(job_folder: Path, slot: int) -> None:
     """
     _path(job_folder, slot).unlink(missing_ok=True)
     if slot == 0:
-        (job_folder / FOLDER / HOLDERS).unlink(missing_ok=True)
+        remove_holders(job_folder)
 
 
 def newest_record(job_folder: Path, slot: int) -> StateRecord | None:
@@ -180,6 +149,7 @@ def read_rank(job_folder: Path, slot: int) -> RankRecords:
                 copies_at=str(table.get("copies_at", "")),
                 always_copy=bool(table.get("always_copy")),
                 drawn={str(kind): str(one) for kind, one in table.get("drawn", {}).items()},
+                send_every=int(table.get("send_every", 1)),
             ),
         )
     except (OSError, ValueError, KeyError, TypeError, AttributeError):
@@ -226,15 +196,20 @@ def compare(job_folder: Path, world: int) -> Holders:
     if any(one.info.always_copy for one in found):
         copied = frozenset(range(world))
     partners = choose_partners({name: one.rack for name, one in nodes.items()}) if copied else {}
+    every = max(one.info.every for one in found)
+    send_every = max(one.info.send_every for one in found) if partners else 0
     return Holders(
         step=step,
         first=tuple(first),
         copied=copied,
-        every=max(one.info.every for one in found),
+        every=every,
+        send_every=send_every if send_every > every else 0,
+        nodes={slot: one.info.node for slot, one in enumerate(found) if partners},
         partners=partners,
         keepers={
             slot: nodes[partners[found[slot].info.node]].copies_at for slot in copied if partners
         },
+        homes={slot: found[slot].info.copies_at for slot in copied if partners},
     )
 
 
@@ -269,45 +244,6 @@ def choose_partners(racks: Mapping[str, str]) -> dict[str, str]:
         )
 
     return {nodes[one]: nodes[other] for one, other in min(pairings, key=shared).items()}
-
-
-def write_holders(job_folder: Path, holders: Holders) -> None:
-    """Write the result of a comparison for the other ranks.
-
-    Raises:
-        OSError: the folder cannot be written.
-    """
-    table = {
-        "step": holders.step,
-        "first": holders.first,
-        "copied": sorted(holders.copied),
-        "every": holders.every,
-        "partners": dict(holders.partners),
-        "keepers": dict(holders.keepers),
-        "copies_key": holders.copies_key,
-        "schedule": holders.schedule,
-    }
-    if holders.copied:
-        files.replace(job_folder / FOLDER / LAST_HOLDERS, _json(table))
-    files.replace(job_folder / FOLDER / HOLDERS, _json(table))
-
-
-def read_holders(job_folder: Path, name: str = HOLDERS) -> Holders:
-    """Return the result of the last comparison."""
-    try:
-        table = json.loads((job_folder / FOLDER / name).read_text(encoding="utf-8"))
-        return Holders(
-            step=int(table["step"]),
-            first=tuple(map(int, table["first"])),
-            copied=frozenset(map(int, table["copied"])),
-            every=max(1, int(table["every"])),
-            partners={str(node): str(other) for node, other in table["partners"].items()},
-            keepers={int(slot): str(at) for slot, at in table.get("keepers", {}).items()},
-            copies_key=str(table.get("copies_key", "")),
-            schedule=Schedule(*map(int, table.get("schedule", ()))),
-        )
-    except (OSError, ValueError, KeyError, TypeError, AttributeError):
-        return Holders()
 
 
 def find_substitutes(

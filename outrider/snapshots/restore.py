@@ -19,7 +19,8 @@ from outrider.snapshots.layout import (
     step_folders,
     step_name,
 )
-from outrider.snapshots.manifest import Manifest, ManifestShard, RankFacts
+from outrider.snapshots.manifest import BY_SLOT, Manifest, ManifestShard, RankFacts
+from outrider.snapshots.manifest_index import read_index
 
 #: What `read_set` raises for a damaged MANIFEST.
 MANIFEST_ERRORS: Final = (OSError, *DAMAGE_ERRORS, IndexError, AttributeError)
@@ -78,10 +79,10 @@ class SnapshotListing:
     fence_damage: str = ""
 
 
-def usable_sets(root: Path | str, job: str) -> SnapshotListing:
+def usable_sets(root: Path | str, job: str, *, slot: int | None = None) -> SnapshotListing:
     """Return the committed snapshots that the job's fence admits.
 
-    Without a readable fence every committed snapshot is admitted.
+    Without a readable fence every committed snapshot is admitted. For `slot`, see `read_set`.
     """
     try:
         record = read_fence(root, job)
@@ -92,7 +93,7 @@ def usable_sets(root: Path | str, job: str) -> SnapshotListing:
     untrusted = []
     for step, folder in step_folders(job_folder(root, job)):
         try:
-            found = read_set(step, folder, job)
+            found = read_set(step, folder, job, slot=slot)
         except FileNotFoundError:
             continue
         except MANIFEST_ERRORS as error:
@@ -165,8 +166,15 @@ def why_unfit(saved: Mapping[str, object], here: Mapping[str, object]) -> str:
     return ""
 
 
-def read_set(step: int, folder: Path, job: str) -> SnapshotSet:
-    """Read the MANIFEST in a step's folder. Raises one of `MANIFEST_ERRORS`."""
+def read_set(step: int, folder: Path, job: str, *, slot: int | None = None) -> SnapshotSet:
+    """Read the MANIFEST in a step's folder. Raises one of `MANIFEST_ERRORS`.
+
+    With `slot`, the result may know only that slot and the one whose shard it loads. Damage
+    elsewhere in the MANIFEST is then not seen, so one rank of a job should read all of it.
+    """
+    part = None if slot is None else read_index(folder, slot)
+    if part and part["format"] in FORMATS_READ and (part["job"], part["step"]) == (job, step):
+        return SnapshotSet(step=step, fence=part["fence"], folder=folder, manifest=part)
     body, sealed = unseal((folder / MANIFEST).read_bytes())
     table = json.loads(body)
     if table["format"] not in FORMATS_READ:
@@ -178,18 +186,17 @@ def read_set(step: int, folder: Path, job: str) -> SnapshotSet:
     if table["job"] != job:
         raise ValueError(f"belongs to job {table['job']!r}")
     world = int(table["world_size"])
-    by_slot = ("shards", "ranks", "classes", "seeds")
     if table["step"] != step or any(
-        len(table.get(key, table["ranks"])) != world for key in by_slot
+        len(table.get(key, table["ranks"])) != world for key in BY_SLOT
     ):
         raise ValueError("contradicts itself")
     shards = table["shards"]
-    for slot, shard in enumerate(shards):
+    for at, shard in enumerate(shards):
         if Path(shard["file"]).name != shard["file"]:
             raise ValueError("names a file outside its folder")
-        owner = shards[shard.get("replica_of", slot)]
-        if shard["slot"] != slot or any(
+        owner = shards[shard.get("replica_of", at)]
+        if shard["slot"] != at or any(
             shard[key] != owner[key] for key in ("file", "bytes", "digest")
         ):
-            raise ValueError(f"contradicts itself about slot {slot}")
+            raise ValueError(f"contradicts itself about slot {at}")
     return SnapshotSet(step=step, fence=int(table["fence"]), folder=folder, manifest=table)

@@ -25,7 +25,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final, NamedTuple, TypedDict
 
-from outrider.snapshots.digest import digest
+from outrider.snapshots.digest import SLOW_KIND, digest, digest_kind
 from outrider.snapshots.errors import RestoreError, SnapshotError
 from outrider.snapshots.manifest import ShardFacts
 
@@ -132,7 +132,8 @@ def lay_out(tree: StateDict, facts: ShardFacts | None = None) -> ShardLayout:
     tensors: StateDict = {}
     skeleton = _encode(tree, "", tensors)
     ordered = sorted(tensors.items(), key=lambda item: (-item[1].element_size(), item[0]))
-    metadata = json.dumps({"tree": skeleton, "facts": facts or {}})
+    about = {"facts": facts, "digest": digest_kind()} if facts else {"facts": {}}
+    metadata = json.dumps({"tree": skeleton, **about})
     header: dict[str, object] = {"__metadata__": {"outrider": metadata}}
     at = 0
     offsets = []
@@ -168,14 +169,16 @@ def copy_pairs(layout: ShardLayout, memory: mmap.mmap, start: int) -> Iterator[t
             yield raw.view(placed.tensor.dtype).view(placed.tensor.shape), placed.tensor
 
 
-def checksums(data: memoryview, prefixes: tuple[str, ...]) -> dict[str, str]:
+def checksums(
+    data: memoryview, prefixes: tuple[str, ...], kind: str | None = None
+) -> dict[str, str]:
     """Return the digest of each tensor whose name starts with one of `prefixes`."""
-    tensors, _, start = _header(data, "copy")
+    tensors, _, start = read_header(data, "copy")
     found = {}
     for name, entry in tensors.items():
         if name.startswith(prefixes):
             low, high = entry["data_offsets"]
-            found[name] = digest(data[start + low : start + high])
+            found[name] = digest(data[start + low : start + high], kind)
     return found
 
 
@@ -193,7 +196,7 @@ def not_finite(
     import torch
 
     sound = _is_number if infinite else math.isfinite
-    tensors, _, start = _header(data, "copy")
+    tensors, _, start = read_header(data, "copy")
     for name, entry in tensors.items():
         kind = _DTYPES.get(entry["dtype"], "")
         if not name.startswith(prefix) or name in without:
@@ -217,9 +220,15 @@ def _is_number(value: float) -> bool:
     return not math.isnan(value)
 
 
+def readable_digest(data: memoryview) -> str:
+    """Return the fastest kind of digest that both this process and the shard's job can compute."""
+    theirs = json.loads(read_header(data, "copy").metadata).get("digest")
+    return digest_kind() if theirs == digest_kind() else SLOW_KIND
+
+
 def read_facts(data: memoryview) -> ShardFacts:
     """Return the facts that `lay_out` was given."""
-    facts: ShardFacts = json.loads(_header(data, "copy").metadata)["facts"]
+    facts: ShardFacts = json.loads(read_header(data, "copy").metadata)["facts"]
     return facts
 
 
@@ -247,7 +256,7 @@ def read_shard(source: Path | memoryview, without: Collection[str] = ()) -> Shar
     where = str(source) if isinstance(source, Path) else "copy"
     try:
         with mapped(source) if isinstance(source, Path) else source[:] as data:
-            entries, metadata, start = _header(data, where)
+            entries, metadata, start = read_header(data, where)
             tensors = {name: _tensor(data, start, entry) for name, entry in entries.items()}
         table = json.loads(metadata)
         tree = {key: one for key, one in table["tree"].items() if key not in without}
@@ -267,7 +276,8 @@ def _tensor(memory: memoryview, start: int, entry: _TensorEntry) -> Any:
     return raw.view(dtype).view(entry["shape"]).clone()
 
 
-def _header(data: memoryview, where: str) -> _Header:
+def read_header(data: memoryview, where: str) -> _Header:
+    """Return a shard's header; `where` names the shard in an error."""
     (length,) = _LENGTH.unpack_from(data, 0)
     if length > len(data) - _LENGTH.size:
         raise RestoreError(f"{where}: not a complete shard: the header is longer than the file")

@@ -12,12 +12,12 @@ from pathlib import Path
 from typing import Any, Final
 
 from outrider.snapshots import files
-from outrider.snapshots.digest import matches
-from outrider.snapshots.errors import RepeatedStateError, RestoreError, SnapshotError
-from outrider.snapshots.layout import UNSOUND, entry_name, step_folders
-from outrider.snapshots.manifest import COMMON, ShardEntry, ShardFacts, read_entry
-from outrider.snapshots.restore import SnapshotSet
+from outrider.snapshots.errors import RepeatedStateError, RestoreError
+from outrider.snapshots.layout import UNSOUND, step_folders
+from outrider.snapshots.manifest import COMMON, ShardEntry, ShardFacts
+from outrider.snapshots.restore import MANIFEST_ERRORS, SnapshotSet, read_set
 from outrider.snapshots.shard import mapped, not_finite, read_facts
+from outrider.snapshots.shard_digests import shard_matches
 
 #: What the shard repeats of the MANIFEST. The fence is the writer's, not the state's.
 _REPEATED: Final = tuple(key for key in COMMON if key not in ("format", "fence"))
@@ -59,7 +59,7 @@ def find_damage(snapshot: SnapshotSet, slots: Iterable[int], *, values: bool = F
             if size != shard["bytes"]:
                 return f"{path}: has {size} bytes, the MANIFEST says {shard['bytes']}"
             with mapped(path) as data:
-                if not matches(data, shard["digest"]):
+                if not shard_matches(data, shard["digest"]):
                     return f"{path}: the digest does not match"
                 why = check_contents(snapshot, owner, data, values=values)
         except (OSError, ValueError, TypeError) as error:
@@ -71,9 +71,11 @@ def find_damage(snapshot: SnapshotSet, slots: Iterable[int], *, values: bool = F
 
 def find_repeated(snapshot: SnapshotSet, slots: Iterable[int]) -> str | None:
     """Return why the state of these slots is that of an earlier step; None: it is not."""
-    for owner in sorted({snapshot.owner(slot) for slot in slots}):
-        checksums = snapshot.shard(owner).get("checksums", {})
-        before = _step_with(snapshot.folder.parent, snapshot.step, owner, checksums)
+    owners = sorted({snapshot.owner(slot) for slot in slots})
+    only = owners[0] if len(owners) == 1 else None
+    earlier = _earlier(snapshot.folder.parent, snapshot.manifest["job"], snapshot.step, only)
+    for owner in owners:
+        before = _step_with(earlier, owner, snapshot.shard(owner).get("checksums", {}))
         if before is not None:
             return (
                 f"{snapshot.folder}: slot {owner} has the parameters and moments of step {before}"
@@ -87,7 +89,8 @@ def check_changed(job_folder: Path, entry: ShardEntry) -> None:
     Raises:
         RepeatedStateError: parameters and moments are those of an earlier step.
     """
-    before = _step_with(job_folder, entry["step"], entry["slot"], entry["checksums"])
+    earlier = _earlier(job_folder, entry["job"], entry["step"], entry["slot"])
+    before = _step_with(earlier, entry["slot"], entry["checksums"])
     if before is not None:
         raise RepeatedStateError(
             f"step {entry['step']}: no parameter has changed since step {before}: older snapshots "
@@ -95,7 +98,17 @@ def check_changed(job_folder: Path, entry: ShardEntry) -> None:
         )
 
 
-def _step_with(job_folder: Path, step: int, slot: int, checksums: Mapping[str, str]) -> int | None:
+def _earlier(job_folder: Path, job: str, step: int, slot: int | None) -> list[SnapshotSet]:
+    """Return the snapshots before a step whose MANIFESTs can be read, newest first."""
+    found = []
+    for before, folder in step_folders(job_folder):
+        if before < step:
+            with contextlib.suppress(*MANIFEST_ERRORS):
+                found.append(read_set(before, folder, job, slot=slot))
+    return found
+
+
+def _step_with(earlier: list[SnapshotSet], slot: int, checksums: Mapping[str, str]) -> int | None:
     """Return the newest earlier step at which a slot was saved with the same tensors.
 
     An optimizer's moments and counts change in each of its steps, whatever the learning rate is.
@@ -103,13 +116,10 @@ def _step_with(job_folder: Path, step: int, slot: int, checksums: Mapping[str, s
     """
     if not any(name.startswith("optimizer/") for name in checksums):
         return None
-    for before, folder in step_folders(job_folder):
-        if before >= step:
-            continue
-        for path in folder.glob(entry_name(slot, "*")):
-            with contextlib.suppress(SnapshotError):
-                if read_entry(path)["checksums"] == checksums:
-                    return before
+    for one in earlier:
+        has_slot = slot < one.manifest["world_size"]
+        if has_slot and one.shard(one.owner(slot)).get("checksums") == checksums:
+            return one.step
     return None
 
 

@@ -24,7 +24,14 @@ from collectors.agent.slots import RankIdentity, SlotTable
 from outrider.config.witness import Member
 from outrider.credentials import issue_credential
 from outrider.sdk import area
-from outrider.sdk.copy_wire import NONCE_BYTES, fetch_copy, receive, send_header
+from outrider.sdk.copy_wire import (
+    NONCE_BYTES,
+    fetch_copy,
+    receive,
+    receive_header,
+    receive_into,
+    send_header,
+)
 from outrider.snapshots.digest import digest
 
 KEY = b"k" * 16
@@ -163,7 +170,12 @@ def test_keeps_the_older_copy_if_a_newer_one_arrives_damaged(tmp_path, monkeypat
     pair = Pair(tmp_path)
     pair.copy(4, b"good")
     assert pair.sender.send_new() == 1
-    monkeypatch.setattr("collectors.agent.partner_copies.digest", lambda data: "xxh3_128:00")
+
+    def damaging(connection, target):
+        receive_into(connection, target)
+        target[0] ^= 1
+
+    monkeypatch.setattr("collectors.agent.partner_copies.receive_into", damaging)
     pair.copy(5, b"evil")
     assert pair.sender.send_new() == 0
     assert pair.kept() == {4: b"good"}
@@ -182,6 +194,78 @@ def test_does_not_send_a_copy_that_the_rank_replaces_meanwhile(tmp_path, monkeyp
     monkeypatch.setattr("collectors.agent.partner_copies.area.read_labels", replaced)
     assert pair.sender.send_new() == 0
     assert pair.kept() == {}
+
+
+@pytest.mark.parametrize("steps", [range(3, 14), range(2, 16, 3)], ids=["each", "accumulation"])
+def test_a_slow_path_sends_agreed_steps_from_copies_that_the_node_holds(tmp_path, steps):
+    pair = Pair(tmp_path)
+    home = CopyReceiver(settings(tmp_path / "n1"))
+    threading.Thread(target=home.run, daemon=True).start()
+    pair.area.set_send_every(4)
+    for step in steps:
+        pair.copy(step, b"state %02d" % step)
+        for thread in pair.sender.hold_new():
+            thread.join()
+        if step % 2:  # by now the rank may have replaced the copy that is sent
+            pair.sender.send_new()
+    pair.sender.send_new()
+    agreed = [8, 12] if steps.step == 1 else [8, 14]
+    assert pair.kept() == {step: b"state %02d" % step for step in agreed}
+    for step in agreed:
+        held = fetch_copy(f"127.0.0.1:{home.port}", "ab12", "j", 3, range(step + 1))
+        assert held == b"state %02d" % step
+
+
+@pytest.mark.parametrize(
+    ("has_terms", "bytes_max", "thinned"), [(True, 0, False), (False, 0, True), (True, 1, True)]
+)
+def test_local_copies_wait_for_the_network_only_if_they_cannot_be_held(
+    tmp_path, has_terms, bytes_max, thinned
+):
+    pair = Pair(tmp_path)
+    slow = settings(tmp_path / "n1", bytes_max=bytes_max)
+    sender = CopySender(msgspec.structs.replace(slow, bytes_per_second=50_000))
+    if has_terms:
+        pair.area.set_send_every(0)
+    pair.copy(4, b"x" * 5000)
+    assert sender.send_new() == 1
+    assert pair.area.round_seconds >= 0.099
+    assert pair.area.transfer_seconds == (pair.area.round_seconds if thinned else 0)
+
+
+def test_a_rank_without_xxhash_gets_a_copy_with_a_digest_that_it_can_check(tmp_path):
+    pair = Pair(tmp_path)
+    pair.copy(4, b"state")
+    pair.sender.send_new()
+    with socket.create_connection(("127.0.0.1", pair.port)) as connection:
+        nonce = receive(connection, NONCE_BYTES)
+        request = {"fetch": "j", "slot": 3, "first": 0, "last": 9}  # as release 0.1.0 asks
+        send_header(connection, b"ab12", nonce, json.dumps(request).encode())
+        header = receive_header(connection)
+        assert header.is_signed(b"ab12", nonce) and receive(connection, 5) == b"state"
+    assert json.loads(header.body)["digest"] == digest(memoryview(b"state"), "blake2b_128")
+
+
+def test_an_agent_of_the_last_release_gets_the_digest_first(tmp_path):
+    pair = Pair(tmp_path)
+    got = []
+
+    def old_receiver(server):
+        for _ in range(2):
+            with server.accept()[0] as connection:
+                connection.sendall(b"n" * NONCE_BYTES)
+                header = json.loads(receive_header(connection).body)
+                if header["length"]:
+                    got.append((header["digest"], receive(connection, header["length"])))
+                connection.sendall(b"1" if header["length"] else b"0")
+
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        rank = msgspec.structs.replace(pair.rank, partner=f"127.0.0.1:{server.getsockname()[1]}")
+        (tmp_path / "n1/slots/j.3.1.json").write_bytes(msgspec.json.encode(rank))
+        threading.Thread(target=old_receiver, args=(server,), daemon=True).start()
+        pair.copy(4, b"state")
+        assert pair.sender.send_new() == 1
+    assert got == [(digest(memoryview(b"state"), "blake2b_128"), b"state")]
 
 
 @pytest.mark.parametrize("port", [0, 9472])

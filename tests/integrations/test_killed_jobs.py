@@ -56,6 +56,13 @@ def test_goes_back_to_the_periodic_snapshot_without_usable_copies(cluster, fault
     assert (found.problem, found.lost, set(found.sources)) == ("", 2, {source})
 
 
+@pytest.mark.parametrize(("fault", "lost"), [("rank", 0), ("node", 2), ("job+node", 2)])
+def test_a_slow_network_costs_steps_only_if_a_node_is_lost(cluster, fault, lost):
+    found = cluster.trial("fsdp2", fault, 0, settled=True, send_every=4)
+    assert (found.problem, found.lost) == ("", lost)
+    assert "disk" not in found.sources
+
+
 def test_survivors_a_step_apart_go_back_one_step_with_always_copy(cluster):
     found = cluster.trial("pp", "apart", 0, settled=True)
     assert (found.problem, found.lost) == ("", 1)

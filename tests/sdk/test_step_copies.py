@@ -6,7 +6,7 @@ import pytest
 import torch
 
 import outrider
-from outrider.sdk import device, step_copier, writer
+from outrider.sdk import device, step_copier, writer_threads
 from outrider.sdk.settings import Limits, RankIdentity, RunOptions
 from outrider.snapshots.replicas import Holders
 from outrider.snapshots.shard import read_shard
@@ -113,7 +113,7 @@ def test_the_data_position_is_that_of_the_end_of_the_step(job):
 def test_a_run_ends_only_when_its_threads_have_left_torch(job, monkeypatch, busy):
     """Else the process aborts when the interpreter ends, and a finished job counts as failed."""
     go_on = threading.Event()
-    slow = (device.CpuDevice, "launch") if busy == "copier" else (writer, "check_finite")
+    slow = (device.CpuDevice, "launch") if busy == "copier" else (writer_threads, "check_finite")
     monkeypatch.setattr(*slow, lambda *_: go_on.wait(60))
     if busy == "copier":
         job.copy_every(1)

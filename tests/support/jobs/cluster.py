@@ -276,13 +276,14 @@ class Cluster:
                 self._undisturbed[key] = job.finish()
         return self._undisturbed[key]
 
-    def trial(self, kind, fault, seed, *, settled=False, loaded_by=()):
+    def trial(self, kind, fault, seed, *, settled=False, loaded_by=(), send_every=0):
         """Run a job with one of `FAULTS` at a random moment.
 
         Args:
             settled: between two steps instead, when all copies have arrived; then the outcome does
                 not depend on the speed of the machine.
             loaded_by: numbers of ranks that load an export of the snapshot that was restored.
+            send_every: only these steps go to the partner; there are no periodic snapshots then.
         """
         chance = random.Random(f"{kind} {fault} {seed}")
         # Seeds for each step give other random numbers than a run without the SDK draws. So
@@ -290,6 +291,9 @@ class Cluster:
         with Job(self, kind, {"reseed": fault != "agent" or seed % 2 == 1}) as job:
             try:
                 self.start_agents()
+                if send_every:
+                    job.variables["SEND_EVERY"] = send_every
+                    job.options |= {"save_every_steps": None, "save_every_seconds": 0}
                 if fault == "agent":
                     return self._restart_agents(job, chance)
                 outcome = self._kill_and_resume(job, fault, chance, settled, bool(loaded_by))
@@ -389,15 +393,28 @@ class Cluster:
             slots = self.memory.glob(f"*/slots/{job.name}.*.json")
             return sum(holders.copies_key in path.read_text() for path in slots) == WORLD
 
+        def all_copied():
+            own = self.memory.glob(f"*/slots/{job.name}.*.copy")
+            return sum(step in CopyArea.open(path).steps() for path in own) == WORLD
+
         def all_arrived():
             kept = self.memory.glob(f"*/partner/{job.name}.*.copy")
-            return sum(step in CopyArea.open(path).steps() for path in kept) == len(holders.copied)
+            arrived = sum(sent in CopyArea.open(path).steps() for path in kept)
+            return arrived == len(holders.copied) * (2 if send_every else 1)
 
         job.until(lambda: not holders.copied or all_know_it(), "the partners")
+        send_every = job.variables.get("SEND_EVERY")
+        sent = step - step % (send_every or 1)
+        (job.folder / f"hold-{sent}").touch()
         (job.folder / "hold-1").unlink()
-        job.until_step(step)
+        job.until_step(sent)
         job.until(all_arrived, "the copies")
-        job.until(lambda: usable_sets(job.root, job.name).sets, "the periodic snapshot")
+        if sent < step:
+            (job.folder / f"hold-{sent}").unlink()
+            job.until_step(step)
+            job.until(all_copied, "the copies on the nodes")
+        if not send_every:
+            job.until(lambda: usable_sets(job.root, job.name).sets, "the periodic snapshot")
         same_rack = [
             one for one in holders.partners.items() if set(one) in ({"n0", "n2"}, {"n1", "n3"})
         ]

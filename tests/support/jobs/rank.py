@@ -59,6 +59,8 @@ def run_rank(command, setup, environment, options, pace, log):
     if "COPY_EVERY_STEP" in environment:  # however busy the machine is
         step_copier._FIRST_SECONDS = 600.0
         step_copier._INTERVAL_MAX = 1
+    if "SEND_EVERY" in environment:  # as on a slow network
+        step_copier.StepCopier.wanted_send_interval = lambda _: int(environment["SEND_EVERY"])
 
     if "NO_DROPOUT" in environment:
         torch.nn.functional.dropout = lambda values, *_, **__: values

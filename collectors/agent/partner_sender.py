@@ -1,0 +1,342 @@
+"""Send the copies of this node's ranks to their partner nodes.
+
+A copy is sent straight from the rank's copy area, which keeps it for two steps. Where the network
+needs longer, the ranks agree to have only every 2nd, 4th, .. step sent (`outrider.sdk.area`), and
+go on copying each step. The node then holds the copies of those steps in its own store: it sends
+them from there, and a job that loses this node's partner finds them there.
+"""
+
+import contextlib
+import http.client
+import os
+import socket
+import ssl
+import sys
+import threading
+import time
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import Final, NamedTuple
+from urllib.parse import urlencode
+
+import msgspec
+
+from collectors.agent.partner import COUNTS_FILE, CopyCounts, PartnerSettings
+from collectors.agent.partner_messages import GO_ON, KEPT, KEY_SECONDS, NOT_KEPT, CopyHeader
+from collectors.agent.partner_store import CopyStore, pieces
+from collectors.agent.slots import RankIdentity, open_rank_file
+from collectors.runtime.files import replace_file
+from outrider.config.witness import Member
+from outrider.credentials import NodeCredential
+from outrider.sdk import area
+from outrider.sdk.copy_wire import (
+    HEADER_BYTES_MAX,
+    NONCE_BYTES,
+    TIMEOUT_SECONDS,
+    receive,
+    send_header,
+)
+from outrider.snapshots.digest import SLOW_KIND, Digest, digest_kind
+from outrider.wire import UNREADABLE
+
+#: How often new copies are looked for, seconds.
+POLL_SECONDS: Final = 0.02
+#: Pause after a copy that the partner did not take.
+RETRY_SECONDS: Final = 1.0
+#: Until a copy has been held, the speed of that is taken to be this. Bytes a second.
+_HOLDING_SPEED: Final = 1e9
+
+
+class _Source(NamedTuple):
+    """A complete copy in an open file."""
+
+    descriptor: int
+    label: area.Label
+    start: int
+
+    def pieces(self) -> Iterator[memoryview]:
+        return pieces(self.descriptor, self.start, self.label.length)
+
+    def is_unchanged(self) -> bool:
+        return self.label in area.read_labels(self.descriptor)
+
+
+class _CopyKey(msgspec.Struct):
+    """A witness's answer."""
+
+    key: str
+
+
+class CopyKeys:
+    """Gets the keys with which this node signs copies for other nodes from a witness."""
+
+    def __init__(self, credential: NodeCredential, members: tuple[Member, ...]) -> None:
+        self._headers = {"Authorization": f"Bearer {credential.token}"}
+        self._witnesses = [(member, member.trust(as_node=True)) for member in members]
+        #: (partner node, job, rank) -> key.
+        self._keys: dict[tuple[str, str, int], bytes] = {}
+
+    def get(self, partner: str, rank: RankIdentity) -> bytes:
+        """Return the key for a rank's copies. Raises OSError if no witness gives one."""
+        place = (partner, rank.job, rank.rank)
+        if place not in self._keys:
+            query = urlencode({"node": partner, "job": rank.job, "rank": rank.rank})
+            for member, trust in self._witnesses:
+                with contextlib.suppress(OSError, http.client.HTTPException, *UNREADABLE):
+                    self._keys[place] = self._request(member, trust, f"/v1/copy-key?{query}")
+                    break
+            else:
+                raise OSError(f"no witness gives a key for copies to {partner}")
+        return self._keys[place]
+
+    def forget(self, partner: str, rank: RankIdentity) -> None:
+        """Ask again for the next copy: the partner may have another credential now."""
+        self._keys.pop((partner, rank.job, rank.rank), None)
+
+    def _request(self, member: Member, trust: ssl.SSLContext | None, path: str) -> bytes:
+        target = (member.address, member.http_port)
+        connection = (
+            http.client.HTTPConnection(*target, timeout=KEY_SECONDS)
+            if trust is None
+            else http.client.HTTPSConnection(*target, timeout=KEY_SECONDS, context=trust)
+        )
+        with contextlib.closing(connection):
+            connection.request("GET", path, headers=self._headers)
+            answer = connection.getresponse()
+            body = answer.read(HEADER_BYTES_MAX)
+            if answer.status != 200:
+                raise http.client.HTTPException(f"status {answer.status}")
+        return bytes.fromhex(msgspec.json.decode(body, type=_CopyKey).key)
+
+
+class CopySender:
+    """Sends the newest copies of this node's ranks to their partner nodes."""
+
+    def __init__(self, settings: PartnerSettings) -> None:
+        self._settings = settings
+        self._slots = Path(settings.slots)
+        self._store = CopyStore(settings)
+        #: Of the ranks that have a slot: the last step that was sent, and that was held.
+        self._sent: dict[RankIdentity, int] = {}
+        self._held: dict[RankIdentity, int] = {}
+        #: How long each rank's last copy took to send, and all of the last ones to hold.
+        self._send_seconds: dict[RankIdentity, float] = {}
+        self._hold_seconds: dict[RankIdentity, float] = {}
+        self._holding: dict[RankIdentity, threading.Thread] = {}
+        self._is_asked_to_hold = False
+        self._counts = CopyCounts()
+        self._counted = CopyCounts()
+        #: (partner, job) -> until when. A job whose copies are refused must not pause others.
+        self._paused: dict[tuple[str, str], float] = {}
+        credential = settings.credential
+        self._copy_keys = CopyKeys(credential, settings.members) if credential else None
+
+    def run(self) -> None:
+        """Hold and send new copies for ever."""
+        threading.Thread(target=_repeat, args=(self._hold_if_asked,), daemon=True).start()
+        _repeat(self.send_new)
+
+    def _hold_if_asked(self) -> None:
+        self._store.unmap_removed()
+        if self._is_asked_to_hold:
+            self.hold_new()
+
+    def hold_new(self) -> list[threading.Thread]:
+        """Begin to hold the copies that are due, side by side; return their threads."""
+        ranks = self._ranks()
+        self._holding = {rank: one for rank, one in self._holding.items() if one.is_alive()}
+        self._held = {rank: step for rank, step in self._held.items() if rank in ranks}
+        begun = []
+        for rank, path in ranks.items():
+            with contextlib.suppress(OSError), _opened(path) as descriptor:
+                label = _first_of_interval(descriptor, rank)
+                if label and label.step > self._held.get(rank, -1) and rank not in self._holding:
+                    self._held[rank] = label.step
+                    thread = threading.Thread(target=self._hold, args=(rank, path, label))
+                    thread.daemon = True
+                    thread.start()
+                    self._holding[rank] = thread
+                    begun.append(thread)
+        return begun
+
+    def send_new(self) -> int:
+        """Send the newest copy of each rank, if it was not sent yet; return how many."""
+        now = time.monotonic()
+        self._paused = {key: until for key, until in self._paused.items() if until > now}
+        ranks = self._ranks()
+        self._is_asked_to_hold &= bool(ranks)
+        before = dict(self._send_seconds)
+        sent = sum(
+            self._send_rank(rank, path)
+            for rank, path in ranks.items()
+            if (rank.partner, rank.job) not in self._paused
+        )
+        for known in (self._sent, self._send_seconds, self._hold_seconds):
+            for rank in known.keys() - ranks.keys():
+                del known[rank]
+        if self._counts != self._counted:
+            self._counted = msgspec.structs.replace(self._counts)
+            replace_file(
+                Path(self._settings.folder, COUNTS_FILE), msgspec.json.encode(self._counts)
+            )
+        if self._send_seconds != before:
+            self._write_times(ranks)
+        return sent
+
+    def _ranks(self) -> dict[RankIdentity, Path]:
+        """Return the ranks that have a partner, each with its copy area."""
+        found = {}
+        for path in sorted(self._slots.glob("*.json")):
+            with contextlib.suppress(OSError, *UNREADABLE):  # the slot was removed meanwhile
+                rank = msgspec.json.decode(path.read_bytes(), type=RankIdentity)
+                if rank.partner:
+                    found[rank] = path.with_suffix(".copy")
+        return found
+
+    def _write_times(self, ranks: dict[RankIdentity, Path]) -> None:
+        """Let the ranks know how long a copy has to stay, and how often one can be sent."""
+        seconds = sum(self._send_seconds.values())
+        can_hold = self._store.has_room(list(self._send_seconds))
+        for rank in self._send_seconds:
+            with contextlib.suppress(OSError), _opened(ranks[rank]) as descriptor:
+                stay = seconds
+                if can_hold and area.read_send_every(descriptor) is not None:
+                    holding = self._hold_seconds.get(rank, rank.copy_bytes / _HOLDING_SPEED)
+                    stay = min(seconds, holding)
+                area.write_transfer_time(descriptor, stay, round_seconds=seconds)
+
+    def _hold(self, rank: RankIdentity, path: Path, label: area.Label) -> None:
+        began = time.monotonic()
+
+        def fill(target: memoryview) -> str:
+            digest = Digest()
+            at = 0
+            for piece in source.pieces():
+                digest.update(piece)
+                target[at : at + len(piece)] = piece
+                at += len(piece)
+            self._hold_seconds[rank] = time.monotonic() - began
+            return str(digest) if source.is_unchanged() else ""
+
+        with contextlib.suppress(OSError), _opened(path) as descriptor:
+            source = _Source(descriptor, label, area.half_offset(rank.copy_bytes, label.half))
+            if self._store.keep(rank, label.step, label.length, fill):
+                return
+        self._counts.failures += 1
+
+    def _send_rank(self, rank: RankIdentity, path: Path) -> bool:
+        with contextlib.suppress(OSError), contextlib.ExitStack() as files:
+            descriptor = files.enter_context(_opened(path))
+            is_held = bool(area.read_send_every(descriptor))
+            if is_held:
+                self._is_asked_to_hold = True
+                descriptor = files.enter_context(_opened(self._store.path(rank.job, rank.slot)))
+            label = next(iter(area.read_labels(descriptor)), None)
+            if not label or not _is_to_send(label, rank) or label.step <= self._sent.get(rank, -1):
+                return False
+            if is_held and (label.attempt != rank.attempt or rank not in self._held):
+                return False
+            start = area.half_offset(rank.copy_bytes, label.half)
+            start = area.half_start(descriptor, label.half) if is_held else start
+            return self._send(rank, _Source(descriptor, label, start))
+        return False
+
+    def _send(self, rank: RankIdentity, source: _Source) -> bool:
+        """Send a copy; return whether the partner has it."""
+        label = source.label
+        own = self._settings.credential
+        header = CopyHeader(
+            rank=rank,
+            step=label.step,
+            length=0,
+            streamed=label.length,
+            digest=digest_kind(),
+            sender=own.node if own is not None else "",
+        )
+        partner = rank.partner.partition("#")[2]
+        began = time.monotonic()
+        try:
+            keys = self._copy_keys
+            key = keys.get(partner, rank) if keys is not None else self._settings.keys[0]
+            answer = self._transfer(header, key, source)
+            if answer is None:
+                digest = Digest(SLOW_KIND)
+                for piece in source.pieces():
+                    digest.update(piece)
+                plain = msgspec.structs.replace(
+                    header, length=label.length, streamed=0, digest=str(digest)
+                )
+                answer = self._transfer(plain, key, source) if source.is_unchanged() else NOT_KEPT
+        except (OSError, ValueError):
+            answer = None
+        if answer in (KEPT, NOT_KEPT):
+            self._send_seconds[rank] = time.monotonic() - began
+        if answer == KEPT:
+            self._sent[rank] = label.step
+            self._counts.sent_bytes += label.length
+            return True
+        self._counts.failures += 1
+        if source.is_unchanged():  # else the next copy is there already
+            self._paused[rank.partner, rank.job] = time.monotonic() + RETRY_SECONDS
+            if self._copy_keys is not None:
+                self._copy_keys.forget(partner, rank)
+        return False
+
+    def _transfer(self, header: CopyHeader, key: bytes, source: _Source) -> bytes | None:
+        """Return the partner's last answer; None: it does not know streamed copies."""
+        address, _, port = header.rank.partner.partition("#")[0].rpartition(":")
+        with socket.create_connection((address, int(port)), TIMEOUT_SECONDS) as connection:
+            connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+            nonce = receive(connection, NONCE_BYTES)
+            send_header(connection, key, nonce, msgspec.json.encode(header))
+            if header.streamed and (answer := receive(connection, 1)) != GO_ON:
+                return None if answer == NOT_KEPT else answer
+            digest = Digest()
+            began = time.monotonic()
+            sent = 0
+            for piece in source.pieces():
+                digest.update(piece)
+                connection.sendall(piece)
+                sent += len(piece)
+                limit = self._settings.bytes_per_second
+                if limit and (early := began + sent / limit - time.monotonic()) > 0:
+                    time.sleep(early)
+            if header.streamed:
+                found = str(digest) if source.is_unchanged() else ""
+                send_header(connection, key, nonce, found.encode())
+            return receive(connection, 1)
+
+
+def _repeat(work: Callable[[], object]) -> None:
+    while True:
+        try:
+            if work():
+                continue
+        except OSError as error:
+            print(f"partner copies: {error}", file=sys.stderr)
+        time.sleep(POLL_SECONDS)
+
+
+@contextlib.contextmanager
+def _opened(path: Path) -> Iterator[int]:
+    descriptor = open_rank_file(path)
+    try:
+        yield descriptor
+    finally:
+        os.close(descriptor)
+
+
+def _is_to_send(label: area.Label, rank: RankIdentity) -> bool:
+    """Check a label, into which the rank's user can write anything."""
+    return label.cause == area.EACH_STEP and 0 < label.length <= rank.copy_bytes
+
+
+def _first_of_interval(descriptor: int, rank: RankIdentity) -> area.Label | None:
+    """Return a copy to hold. All nodes choose the same: the first at or after a multiple."""
+    every = area.read_send_every(descriptor)
+    if not every:
+        return None
+    labels = [one for one in area.read_labels(descriptor) if _is_to_send(one, rank)]
+    if len(labels) == 2 and labels[0].step // every > labels[1].step // every:
+        return labels[0]
+    return next((one for one in labels if one.step % every == 0), None)

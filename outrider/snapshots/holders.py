@@ -1,0 +1,165 @@
+"""The result of a comparison of all ranks' states (`outrider.snapshots.replicas`), and its file.
+
+Slot 0 writes it, and every rank reads it after each comparison. So it is a table of which a rank
+reads the head and its own row (`outrider.snapshots.slot_table`), and what the head says of all
+slots is packed: for a regular mesh that takes about a hundred bytes.
+"""
+
+import base64
+import functools
+import hashlib
+import itertools
+import json
+import sys
+import zlib
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any, Final, NamedTuple
+
+from outrider.snapshots import files, slot_table
+
+FOLDER: Final = "replicas"
+HOLDERS: Final = "holders"
+#: The same, but kept for the next attempt, which finds the copies in memory by it.
+LAST_HOLDERS: Final = "last-holders"
+#: Format 1 is one JSON object, in a file whose name ends with `.json`.
+_FORMAT: Final = 2
+
+
+class Schedule(NamedTuple):
+    """Steps of periodic snapshots: `first`, and then each `every` steps; 0: none."""
+
+    first: int = 0
+    every: int = 0
+
+    def after(self, step: int) -> int:
+        """Return the first of these steps that is later than `step`."""
+        if not self.every:
+            return sys.maxsize
+        return max(self.first, step + 1 + (self.first - step - 1) % self.every)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Holders:
+    """Which ranks held the same state when all were compared last.
+
+    A rank that reads it knows `nodes`, `partners`, `keepers` and `homes` of its own slot only.
+
+    Attributes:
+        step: at whose end they were compared; -1: not yet.
+        first: by slot, the lowest slot with the same state.
+        copied: slots that copy their state while they train, after the steps whose numbers are
+            divisible by `every`: one for each different state, if one of them would be lost with
+            its node.
+        send_every: the same interval for the copies that go to the partner; 0: all do.
+        nodes: slot -> its node, if there are partners.
+        partners: node -> the node that keeps copies of its ranks' states too.
+        keepers: slot -> `address:port` at which that node hands its copies out.
+        homes: slot -> the same of its own node, which holds what it sends if `send_every` is set.
+        copies_key: secret of this attempt, for which they do so. Those who can read it can read the
+            job's snapshots too.
+        schedule: of periodic snapshots whose interval is in seconds.
+    """
+
+    step: int = -1
+    first: tuple[int, ...] = ()
+    copied: frozenset[int] = frozenset()
+    every: int = 1
+    send_every: int = 0
+    nodes: Mapping[int, str] = field(default_factory=dict)
+    partners: Mapping[str, str] = field(default_factory=dict)
+    keepers: Mapping[int, str] = field(default_factory=dict)
+    homes: Mapping[int, str] = field(default_factory=dict)
+    copies_key: str = ""
+    schedule: Schedule = field(default_factory=Schedule)
+
+    @property
+    def series(self) -> str:
+        """A name for this attempt's copies that does not reveal the key."""
+        return hashlib.blake2s(self.copies_key.encode(), digest_size=8).hexdigest()
+
+
+def write_holders(job_folder: Path, holders: Holders) -> None:
+    """Write the result of a comparison for the other ranks.
+
+    Raises:
+        OSError: the folder cannot be written.
+    """
+    head = {
+        "format": _FORMAT,
+        "step": holders.step,
+        "first": _pack(holders.first),
+        "copied": _pack(sorted(holders.copied)),
+        "every": holders.every,
+        "send_every": holders.send_every,
+        "rows": len(holders.nodes),
+        "copies_key": holders.copies_key,
+        "schedule": holders.schedule,
+    }
+    rows = (
+        [node, holders.partners[node], holders.keepers.get(slot), holders.homes.get(slot)]
+        for slot, node in sorted(holders.nodes.items())
+    )
+    content = slot_table.dumps(head, rows)
+    if holders.copied:
+        files.replace(job_folder / FOLDER / LAST_HOLDERS, content)
+    files.replace(job_folder / FOLDER / HOLDERS, content)
+
+
+def remove_holders(job_folder: Path, name: str = HOLDERS) -> None:
+    """Remove the result of a comparison, of either format. Raises OSError."""
+    for ending in ("", ".json"):
+        (job_folder / FOLDER / (name + ending)).unlink(missing_ok=True)
+
+
+def read_holders(job_folder: Path, name: str = HOLDERS, *, slot: int | None = None) -> Holders:
+    """Return the result of the last comparison, with the row of one slot or of all."""
+    path = job_folder / FOLDER / name
+    try:
+        if name == LAST_HOLDERS and not path.exists():
+            return _from_format_1(json.loads(path.with_suffix(".json").read_bytes()))
+        with path.open("rb") as file:
+            table = slot_table.SlotTable(file)
+            head = table.head
+            if head["format"] != _FORMAT:
+                return Holders()
+            slots = range(head["rows"])
+            rows = {at: table.row(at) for at in (slots if slot is None else slots[slot : slot + 1])}
+        return Holders(
+            step=head["step"],
+            first=_unpack(head["first"]),
+            copied=frozenset(_unpack(head["copied"])),
+            every=head["every"],
+            send_every=head["send_every"],
+            nodes={at: row[0] for at, row in rows.items()},
+            partners={row[0]: row[1] for row in rows.values()},
+            keepers={at: row[2] for at, row in rows.items() if row[2] is not None},
+            homes={at: row[3] for at, row in rows.items() if row[3] is not None},
+            copies_key=head["copies_key"],
+            schedule=Schedule(*head["schedule"]),
+        )
+    except (OSError, ValueError, KeyError, TypeError, AttributeError):
+        return Holders()
+
+
+def _from_format_1(table: Any) -> Holders:
+    return Holders(
+        step=int(table["step"]),
+        first=tuple(map(int, table["first"])),
+        copied=frozenset(map(int, table["copied"])),
+        every=max(1, int(table["every"])),
+        partners={str(node): str(other) for node, other in table["partners"].items()},
+        keepers={int(slot): str(at) for slot, at in table.get("keepers", {}).items()},
+        copies_key=str(table.get("copies_key", "")),
+    )
+
+
+def _pack(numbers: Iterable[int]) -> str:
+    steps = [after - before for before, after in itertools.pairwise([0, *numbers])]
+    return base64.b64encode(zlib.compress(json.dumps(steps).encode(), 9)).decode()
+
+
+@functools.lru_cache(maxsize=2)  # they rarely change from one comparison to the next
+def _unpack(text: str) -> tuple[int, ...]:
+    return tuple(itertools.accumulate(json.loads(zlib.decompress(base64.b64decode(text)))))

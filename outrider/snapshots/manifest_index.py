@@ -1,0 +1,62 @@
+"""A copy of a MANIFEST from which a rank reads its own part, so that not each reads all ranks'.
+
+It is named after the digest with which the MANIFEST begins, so it cannot pass for that of another.
+A snapshot is whole without it.
+"""
+
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from typing import Any, Final, cast
+
+from outrider.snapshots import files, slot_table
+from outrider.snapshots.digest import SEAL_BYTES, seal_of
+from outrider.snapshots.layout import MANIFEST
+from outrider.snapshots.manifest import BY_SLOT, Manifest
+
+_NAME: Final = "INDEX.{}"
+
+
+class _SomeSlots(Sequence[Any]):
+    """A list by slot of which only some items were read; any other raises KeyError."""
+
+    def __init__(self, items: Mapping[int, Any], length: int) -> None:
+        self._items = items
+        self._length = length
+
+    def __getitem__(self, slot: Any) -> Any:
+        return self._items[slot]
+
+    def __len__(self) -> int:
+        return self._length
+
+
+def write_index(folder: Path, manifest: Mapping[str, Any], sealed: bytes) -> None:
+    """Write the index of a MANIFEST, whose file will have the bytes `sealed`. Raises OSError."""
+    keys = [key for key in BY_SLOT if key in manifest]
+    head = {key: one for key, one in manifest.items() if key not in keys}
+    rows = zip(*(manifest[key] for key in keys), strict=True)
+    table = slot_table.dumps({"manifest": head, "columns": keys}, rows)
+    files.replace(folder / _NAME.format(seal_of(sealed)), table)
+
+
+def read_index(folder: Path, slot: int) -> Manifest | None:
+    """Return the MANIFEST with the items of one slot and of the one whose shard it loads.
+
+    None: there is no undamaged index with that slot, so the MANIFEST has to be read.
+    """
+    try:
+        with (folder / MANIFEST).open("rb", buffering=0) as start:
+            name = _NAME.format(seal_of(start.read(SEAL_BYTES)))
+        with (folder / name).open("rb") as file:
+            table = slot_table.SlotTable(file)
+            rows = {slot: table.row(slot)}
+            keys = table.head["columns"]
+            owner = rows[slot][keys.index("shards")].get("replica_of", slot)
+            rows[owner] = table.row(owner)
+    except (OSError, ValueError):
+        return None
+    manifest = table.head["manifest"]
+    for column, key in enumerate(keys):
+        items = {at: row[column] for at, row in rows.items()}
+        manifest[key] = _SomeSlots(items, manifest["world_size"])
+    return cast(Manifest, manifest)

@@ -1,0 +1,291 @@
+"""What a snapshot costs each rank does not grow with the job, and replicas write one shard."""
+
+import builtins
+import io
+import json
+import os
+import threading
+import time
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+import torch
+
+from outrider.sdk import writer
+from outrider.sdk.area import CopyArea, Label
+from outrider.sdk.rank_states import RankStates, proof_of
+from outrider.snapshots import holders, publish, replicas, turns
+from outrider.snapshots.commit_watch import CommitWatch
+from outrider.snapshots.errors import SnapshotError
+from outrider.snapshots.publish import SnapshotSpec, write_skipped
+from outrider.snapshots.restore import usable_sets
+from outrider.snapshots.shard import copy_pairs, lay_out
+from outrider.snapshots.shard_digests import shard_digests, shard_matches
+from outrider.snapshots.soundness import why_unsound
+
+STEP = 20
+FENCE = 7
+
+
+def copy_of(slot, world, weight, held="same", mean=0.0):
+    """Return an area with a rank's copy, and its label."""
+    facts = {
+        "job": "j",
+        "attempt": 1,
+        "world_size": world,
+        "slot": slot,
+        "rank": slot,
+        "threads": 1,
+        "layout": {"shards": 1},
+        "rng": {"mode": "recorded"},
+        "rng_kinds": ["torch"],
+        "step": STEP,
+        "held": {"15": held},
+        "run": {"number": 1},
+        "data": None,
+        "sampler_epoch": None,
+        "scheduler_step": None,
+        "scaler": False,
+        "buffers": ["model/mean"],
+    }
+    tree = {
+        "model": {"w": torch.full([4], weight), "mean": torch.tensor([mean])},
+        "optimizer": {"m": torch.ones(4)},
+        "loop": {"end": torch.tensor(list(b"rank %d" % slot), dtype=torch.uint8)},
+    }
+    layout = lay_out(tree, facts)
+    area = CopyArea.private(layout.total_bytes)
+    for target, source in copy_pairs(layout, area.memory, area.start(0)):
+        target.copy_(source)
+    label = Label(half=0, state="whole", attempt=1, step=STEP, length=layout.total_bytes)
+    area.mark(label)
+    return area, label
+
+
+def spec_of(root, world, **changes):
+    every = frozenset(range(world))
+    return SnapshotSpec(root=root, job="j", fence=FENCE, world=world, expected=every, **changes)
+
+
+def save(spec, slot, weight=1.0, *, published=True, cause="emergency", seconds=120, **state):
+    """Do what a rank does for a snapshot; return the MANIFEST."""
+    area, label = copy_of(slot, spec.world, weight, **state)
+    if published:
+        proof = proof_of({"15": state.get("held", "same")})
+        RankStates(spec.folder, slot).publish(STEP, proof, {"end": b"rank %d" % slot})
+    now = time.monotonic()
+    request = writer.WriteRequest(
+        label=label,
+        spec=spec,
+        slot=slot,
+        cause=cause,
+        deadline=now + seconds,
+        patience_seconds=seconds,
+        keep=3,
+        has_replicas=True,
+    )
+    return writer.write(area, request, now)
+
+
+def together(world, rank):
+    with ThreadPoolExecutor(world) as pool:
+        return list(pool.map(rank, range(world)))
+
+
+def shard_files(root):
+    return sorted(path.name for path in root.glob("j/step-*/*.safetensors"))
+
+
+@pytest.fixture
+def patient(monkeypatch):
+    """No rank is taken for stopped, however busy the machine is."""
+    monkeypatch.setattr(turns, "STALE_SECONDS", 600.0)
+
+
+@pytest.mark.parametrize("world", [4, 24])
+def test_each_distinct_state_is_written_once(tmp_path, patient, world):
+    spec = spec_of(tmp_path, world)
+    found = together(world, lambda slot: save(spec, slot, float(slot % 2), held=f"{slot % 2}"))
+    assert len(set(found)) == 1 and len(shard_files(tmp_path)) == 2
+    (snapshot,) = usable_sets(tmp_path, "j").sets
+    assert [snapshot.owner(slot) % 2 for slot in range(world)] == [0, 1] * (world // 2)
+    assert why_unsound(snapshot) is None
+
+
+@pytest.mark.parametrize("odd", [{"weight": 2.0}, {"mean": 0.5}, {"published": False}], ids=str)
+def test_a_rank_writes_its_own_shard_if_another_would_lose_something(tmp_path, patient, odd):
+    spec = spec_of(tmp_path, 3)
+
+    def rank(slot):
+        while slot == 2 and not shard_files(tmp_path):
+            time.sleep(0.01)
+        return save(spec, slot, **(odd if slot == 2 else {}))
+
+    together(3, rank)
+    assert len(shard_files(tmp_path)) == 2
+    assert usable_sets(tmp_path, "j").sets[0].owner(2) == 2
+
+
+def test_a_replica_takes_over_from_a_writer_that_stops(tmp_path, monkeypatch):
+    monkeypatch.setattr(turns, "STALE_SECONDS", 0.05)
+    spec = spec_of(tmp_path, 3)
+    replicas.record(spec.folder, 0, replicas.StateRecord(15, "same"))
+    frozen, thawed = threading.Event(), threading.Event()
+
+    def write_shard(spec, entry, *rest):
+        if entry["slot"] == 0:
+            frozen.set()
+            thawed.wait()
+        publish.write_shard(spec, entry, *rest)
+
+    monkeypatch.setattr(writer, "write_shard", write_shard)
+    survivors = SnapshotSpec(root=tmp_path, job="j", fence=FENCE, world=3, expected={1, 2})
+    with ThreadPoolExecutor(3) as pool:
+        pool.submit(save, spec, 0)
+        frozen.wait()
+        try:
+            list(pool.map(lambda slot: save(survivors, slot), (1, 2)))
+            (snapshot,) = usable_sets(tmp_path, "j").sets
+        finally:
+            thawed.set()
+    assert snapshot.owner(0) != 0 and why_unsound(snapshot) is None
+
+
+def test_a_skipped_periodic_snapshot_ends_the_wait_of_the_other_writers(tmp_path):
+    spec = spec_of(tmp_path, 2, step=STEP)
+    write_skipped(spec, "rank 1 skipped it")
+    with pytest.raises(SnapshotError, match="rank 1 skipped it"):
+        save(spec, 0, cause="periodic", seconds=300)
+
+
+class Reads:
+    """Counts the files that are opened, the names that are listed and the bytes that are read."""
+
+    def __init__(self, monkeypatch):
+        self.files = self.names = self.bytes = 0
+        reads = self
+        listdir = os.listdir
+
+        class Counted(io.FileIO):
+            def readinto(self, buffer):
+                count = super().readinto(buffer)
+                reads.bytes += count
+                return count
+
+            def readall(self):
+                found = super().readall()
+                reads.bytes += len(found)
+                return found
+
+        def opened(path, mode="r", *arguments, **options):
+            if mode not in ("r", "rb"):
+                return builtins.open(path, mode, *arguments, **options)
+            self.files += 1
+            file = io.BufferedReader(Counted(path), 512)
+            return file if mode == "rb" else io.TextIOWrapper(file, "utf-8")
+
+        def listed(path):
+            found = listdir(path)
+            self.names += len(found)
+            return found
+
+        monkeypatch.setattr(io, "open", opened)
+        monkeypatch.setattr(os, "listdir", listed)
+
+
+def write_entries(spec, slots):
+    """Write the entries of ranks whose states all differ, without syncing each."""
+    area, label = copy_of(0, spec.world, 1.0)
+    request = writer.WriteRequest(
+        label=label, spec=spec, slot=0, cause="emergency", deadline=0, patience_seconds=0, keep=3
+    )
+    entry = writer._entry(area.view(label), request)
+    folder = spec.folder / f"step-{STEP:08d}"
+    folder.mkdir(parents=True, exist_ok=True)
+    for slot in slots:
+        name = f"slot-{slot:05d}.f{FENCE}"
+        own = {"slot": slot, "rank": slot, "file": f"{name}.safetensors", "held": {"15": f"{slot}"}}
+        (folder / f"{name}.json").write_text(json.dumps(entry | own))
+
+
+def cost_for_one_rank(root, world, monkeypatch):
+    spec = spec_of(root, world)
+    write_entries(spec, range(world - 1))
+    first, other = (CommitWatch(spec, STEP, "emergency") for _ in range(2))
+    assert first.poll(0.0, patience_over=True).error
+    nodes = {slot: f"n{slot // 8}" for slot in range(world)}
+    compared = holders.Holders(
+        step=15,
+        first=tuple(range(world)),
+        copied=frozenset(range(world)),
+        nodes=nodes,
+        partners=dict.fromkeys(nodes.values(), "n0"),
+        keepers={slot: f"10.0.0.{slot // 8}:9472" for slot in range(world)},
+    )
+    (spec.folder / holders.FOLDER).mkdir()
+    holders.write_holders(spec.folder, compared)
+    with monkeypatch.context() as patch:
+        waiting = Reads(patch)
+        assert other.poll(0.0, patience_over=True).begun == {STEP}
+    write_entries(spec, [world - 1])
+    manifest = first.poll(1.0, patience_over=True).manifest
+    with monkeypatch.context() as patch:
+        rest = Reads(patch)
+        assert other.poll(1.0, patience_over=True).manifest == manifest
+        assert usable_sets(root, "j", slot=9).sets[0].shard(9)["file"].startswith("slot-00009")
+        found = holders.read_holders(spec.folder, slot=9)
+        assert (found.first, found.keepers) == (compared.first, {9: "10.0.0.1:9472"})
+    return waiting, rest
+
+
+def test_a_rank_reads_as_much_in_a_job_of_ten_times_the_size(tmp_path, monkeypatch):
+    small, large = (cost_for_one_rank(tmp_path / f"{n}", n, monkeypatch) for n in (100, 1000))
+    assert (large[0].files, large[0].names) == (1, 0)
+    assert (large[1].files, large[1].names) == (small[1].files, small[1].names)
+    assert 0 < large[1].bytes <= 1.25 * small[1].bytes
+
+
+def test_another_rank_completes_the_snapshot_if_the_first_is_lost(tmp_path):
+    spec = spec_of(tmp_path, 20)
+    write_entries(spec, range(19))
+    lost, other = (CommitWatch(spec, STEP, "emergency") for _ in range(2))
+    lost.poll(0.0, patience_over=False)
+    write_entries(spec, [19])
+    assert other.poll(0.0, patience_over=False).manifest is None
+    assert other.poll(turns.STALE_SECONDS, patience_over=False).manifest.exists()
+
+
+def test_a_damaged_index_changes_nothing(tmp_path):
+    spec = spec_of(tmp_path, 3)
+    write_entries(spec, range(3))
+    folder = publish.try_complete(spec, patience_over=False).parent
+    (index,) = folder.glob("INDEX.*")
+    whole = usable_sets(tmp_path, "j").sets[0]
+    text = index.read_bytes()
+    for at in range(0, len(text), 7):
+        index.write_bytes(text[:at] + bytes([text[at] ^ 1]) + text[at + 1 :])
+        (found,) = usable_sets(tmp_path, "j", slot=1).sets
+        assert (found.fence, found.shard(1)) == (FENCE, whole.shard(1))
+
+
+def test_every_byte_of_a_shard_counts_for_its_digest():
+    area, label = copy_of(0, 1, 1.0)
+    data = bytearray(area.view(label))
+    expected = shard_digests(memoryview(data)).whole
+    assert shard_matches(memoryview(data), expected)
+    for at in range(len(data)):
+        data[at] ^= 1
+        assert not shard_matches(memoryview(data), expected)
+        data[at] ^= 1
+    assert not shard_matches(memoryview(data + b"\0"), expected)
+    assert not shard_matches(memoryview(data[:-1]), expected)
+
+
+def test_the_last_holders_of_release_0_1_are_read(tmp_path):
+    (tmp_path / "replicas").mkdir()
+    (tmp_path / "replicas/last-holders.json").write_text(
+        '{"step": 3, "first": [0, 1], "copied": [0, 1], "every": 2, "partners": {"a": "b"}, '
+        '"keepers": {"1": "10.0.0.2:9472"}, "copies_key": "ab", "schedule": [0, 0]}'
+    )
+    found = holders.read_holders(tmp_path, holders.LAST_HOLDERS, slot=1)
+    assert (found.copied, found.keepers[1], found.copies_key) == ({0, 1}, "10.0.0.2:9472", "ab")
