@@ -62,11 +62,12 @@ class Mark:
 
     def seconds_since(self, earlier: "Mark") -> float:
         """Return the devices' longest time between two marks that have passed; NaN: unknown."""
-        with graph_captures.held_off() as is_free, _device_errors():
-            pairs = zip(earlier._events, self._events, strict=True) if is_free else ()
-            return max(
-                (one.seconds(begin, end) for (_, begin), (one, end) in pairs), default=math.nan
-            )
+        # A kind of device need not be able to time its events.
+        with graph_captures.held_off() as is_free, contextlib.suppress(RuntimeError, ValueError):
+            if is_free:
+                pairs = zip(earlier._events, self._events, strict=True)
+                return max(one.seconds(begin, end) for (_, begin), (one, end) in pairs)
+        return math.nan
 
     def _ask(self, combine: Callable[[Iterable[bool]], bool], *, unknown: bool) -> bool:
         with graph_captures.held_off() as is_free, _device_errors():

@@ -7,7 +7,6 @@ device had no step to work on is data time. Phases keep their place between the 
 """
 
 import collections
-import contextlib
 import math
 import mmap
 import threading
@@ -17,7 +16,7 @@ from typing import Final, NamedTuple
 
 from outrider.sdk import cells, loader_time, progress_page
 from outrider.sdk.device import Mark
-from outrider.snapshots.errors import SnapshotError
+from outrider.sdk.log import warn_once
 
 _DATA_SECONDS: Final = cells.FIGURES.index("data_s")
 #: Far more steps than a launch queue holds. Phases alone can come without end.
@@ -101,7 +100,7 @@ class DeviceProgress:
 
     def _show(self) -> None:
         opened = self.host_step
-        with contextlib.suppress(SnapshotError):  # a broken device finishes nothing more
+        try:
             while self._queued:
                 first = self._queued[0]
                 if isinstance(first, QueuedPhase):
@@ -113,6 +112,8 @@ class DeviceProgress:
                     self._finish(first)
                 self._open = None
                 self._queued.popleft()
+        except Exception as error:  # a broken device finishes nothing more; the script finds that
+            warn_once("device progress", f"the steps of the device cannot be followed: {error}")
         if opened is not None and opened != self._open and opened[0] > self.page.step:
             self._open = opened
             self.page.begin(opened[0], max(opened[1], self.page.end_ns))

@@ -115,6 +115,26 @@ def test_a_wait_for_the_loss_is_time_of_the_step_and_not_of_data(tmp_path, autom
     assert 0 <= cell.data_s <= fetch_seconds
 
 
+def test_steps_are_shown_without_the_devices_times_and_not_after_its_error(tmp_path: Path) -> None:
+    def refuse(*_) -> float:
+        raise NotImplementedError
+
+    torch.Event.elapsed_time = refuse
+    script = Script()
+    run = script.attach(tmp_path)
+    script.steps(run, 4)
+    cell = shown(run, 3)
+    assert cell.end_ns > cell.begin_ns > 0
+    with control.Hold():
+        control.fail()
+        script.steps(run, 1)
+    control.settle()
+    run.phase("eval")
+    run.end()
+    cell = shown(run, 3)
+    assert (cell.step, cell.phase) == (3, "end")
+
+
 def test_a_loader_costs_time_only_while_the_device_has_nothing_to_do(tmp_path: Path) -> None:
     script = Script()
     run = script.attach(tmp_path)

@@ -1,11 +1,14 @@
 """Values that a script reports or attaches: tensors, other types, data loaders."""
 
 import math
+import threading
+import time
 import warnings
 from types import SimpleNamespace
 
 import pytest
 
+from outrider.sdk import loader_time
 from outrider.sdk.progress import to_number
 from outrider.sdk.training_state import TrainingState
 
@@ -57,6 +60,21 @@ def test_ignores_a_value_that_is_not_a_number_with_one_warning(sdk_log, value):
 def test_nan_and_infinity_are_numbers(sdk_log):
     assert math.isnan(to_number("loss", math.nan)) and to_number("loss", math.inf) == math.inf
     assert sdk_log() == []
+
+
+def test_only_a_fetch_of_this_thread_is_data_time_and_a_nested_one_counts_once():
+    torch = pytest.importorskip("torch")
+    loader_time.install()
+    inner = torch.utils.data.DataLoader([1])
+    outer = torch.utils.data.DataLoader([1, 2], collate_fn=lambda _: next(iter(inner)))
+    began = time.monotonic_ns()
+    other = threading.Thread(target=list, args=(outer,))
+    other.start()
+    other.join()
+    assert loader_time.fetches_since(began) == []
+    list(outer)
+    assert len(loader_time.fetches_since(began)) == 2
+    assert loader_time.seconds_after([(40, 90), (10, 30), (0, 5)], 20) == pytest.approx(60e-9)
 
 
 def test_warns_once_about_a_data_loader_without_a_position(sdk_log):
