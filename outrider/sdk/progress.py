@@ -77,7 +77,7 @@ class Progress:
         self._device: DeviceProgress | None = None
         self._shown = self.page
 
-    def follow_device(self, on_update: Callable[[int], object] = id) -> None:
+    def follow_device(self, on_update: Callable[[int], None]) -> None:
         """Show a device's progress in place of the host's. Call it before anything else.
 
         Args:

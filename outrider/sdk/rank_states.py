@@ -38,8 +38,10 @@ _MEMORY: Final = "/dev/shm"  # noqa: S108 - in a folder whose owner is checked
 _MAGIC: Final = b"OUTRANK1"
 _HEAD: Final = struct.Struct("<8sq16sIqI")
 _CRC: Final = struct.Struct("<I")
-#: Ranks are at most a step apart, and a copy in memory may be one more behind.
-_STEPS_KEPT: Final = 4
+#: After the cells, for a job on a device: magic and the last step that the device has finished.
+_DEVICE_STEP: Final = struct.Struct("<8sq")
+#: Devices are at most a step apart, a copy may be one more behind, and a host eight ahead.
+_STEPS_KEPT: Final = 12
 _CELLS: Final = _STEPS_KEPT * len(PARTS)
 #: The file of a job that failed for good is removed by the user's next job after this time.
 _KEPT_SECONDS: Final = 7 * 86400.0
@@ -83,6 +85,7 @@ class RankStates:
         self._memory: mmap.mmap | None = None
         #: Start of a cell -> its bytes that are allocated.
         self._reserved: dict[int, int] = {}
+        self._device_step: int | None = None
         self._is_off = False
 
     def write(self, step: int, proof: bytes, part: str, data: bytes) -> None:
@@ -118,6 +121,13 @@ class RankStates:
         """Note a finished step that has no state to keep, for `last_step`."""
         self.write(step, b"", "finished", b"")
 
+    def note_device_step(self, step: int) -> None:
+        """Note the last step that a device has finished. For any thread, one at a time."""
+        if step != self._device_step and self._memory is not None and not self._is_off:
+            self._device_step = step
+            with contextlib.suppress(OSError):
+                os.pwrite(self._descriptor, _DEVICE_STEP.pack(_MAGIC, step), _CELLS * CELL_BYTES)
+
     def find(self, step: int, held: Mapping[str, str]) -> Parts:
         """Return this slot's parts of a step, whose shard has these fingerprints."""
         return self._find(step, held, list(self._local(self._path)))
@@ -136,7 +146,12 @@ class RankStates:
     def last_step(self) -> int | None:
         """Return the step that this slot finished last on this node; None: it is not known."""
         newest = max(self._local(self._path), key=lambda one: one.wall_ns, default=None)
-        return None if newest is None else newest.step
+        if newest is None:
+            return None
+        with contextlib.suppress(OSError, struct.error), self._path.open("rb") as file:
+            raw = os.pread(file.fileno(), _DEVICE_STEP.size, _CELLS * CELL_BYTES)
+            return int(_DEVICE_STEP.unpack(raw)[1])
+        return newest.step
 
     def publish(self, step: int, proof: bytes, parts: Parts) -> None:
         """Write this slot's parts of a step to the shared folder. Raises OSError."""
@@ -183,7 +198,7 @@ class RankStates:
                     if path.stat().st_mtime < old and all(one < old for one in times):
                         path.unlink()
             self._descriptor = os.open(self._path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
-            os.ftruncate(self._descriptor, _CELLS * CELL_BYTES)
+            os.ftruncate(self._descriptor, _CELLS * CELL_BYTES)  # drops an earlier device's step
             self._memory = mmap.mmap(self._descriptor, 0)
         size = min(CELL_BYTES, size + mmap.PAGESIZE)
         os.posix_fallocate(self._descriptor, start, size)

@@ -95,7 +95,7 @@ class Run:
         self._progress = Progress()
         self._runs_behind = self._device.first is not None
         if self._runs_behind:
-            self._progress.follow_device()
+            self._progress.follow_device(self._note_device_step)
         loader_time.install()
         self._step = Step(self)
         self._exception: BaseException | None = None
@@ -218,6 +218,10 @@ class Run:
         except RuntimeError as error:  # the process may not start more threads
             self._sigterm.uninstall()
             warn_once("side", f"this rank is neither watched nor saved: {error}")
+
+    def _note_device_step(self, step: int) -> None:
+        if self._states is not None:
+            self._states.note_device_step(step)
 
     def _info(self) -> RankInfo:
         copier = self._step_copier
@@ -607,6 +611,7 @@ class Run:
                 self._states.note_step(step)
             if self._recorder is not None and not self._has_trained:
                 self._has_trained = True
+                progress.update()  # the rank's file in memory has only now been made
                 self._recorder.record_now()
         except Exception as error:  # monitoring must not stop the training
             progress.finished = step

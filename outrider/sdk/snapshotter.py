@@ -109,7 +109,7 @@ class Snapshotter:
         try:
             label = self._copy(cause)
         except SnapshotError as error:
-            step = self._context.progress.boundary.step
+            step = self._context.copier.last_step
             self._notify("failed", step, str(error), cause=cause, incident=incident or None)
             warn_once(f"copy {cause}", f"no copy of the state: {error}")
             return None
@@ -127,7 +127,7 @@ class Snapshotter:
             return False
         deadline = command.deadline_ns / 1e9 or now + self._limits.publish_seconds
         label = None
-        if command.step in (None, self._context.progress.boundary.step):
+        if command.step in (None, self._context.copier.last_step):
             label = self.copy("publish", command.incident)
         label = label or self._context.copier.newest(command.step)
         fence = command.fence or self._identity.fence
@@ -171,7 +171,7 @@ class Snapshotter:
         Ranks with different states must save the same step, and each begins by its own clock. So
         one that finishes its step in flight saves that too: the others cannot get further.
         """
-        step = self._context.progress.boundary.step
+        step = self._context.copier.last_step
         steps = self._unordered_steps
         if self._unordered_until is None:
             self._unordered_until = now + 2 * self._limits.publish_seconds
@@ -225,8 +225,7 @@ class Snapshotter:
 
     def _nothing_to_save(self) -> bool:
         """Return whether a missing copy is not a failure: no new step, or a job not saved."""
-        progress = self._context.progress
-        has_new_step = progress.boundary.step > progress.restored_on_disk
+        has_new_step = self._context.copier.last_step > self._context.progress.restored_on_disk
         return bool(self._context.copier.not_saved) or not has_new_step
 
     def _copy(self, cause: str) -> Label:

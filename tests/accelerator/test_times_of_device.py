@@ -92,6 +92,19 @@ def test_steps_and_phases_appear_when_the_device_comes_to_them(tmp_path: Path) -
     assert shown(run, 4).open == -1
 
 
+def test_lost_steps_are_those_that_the_device_had_finished(tmp_path: Path) -> None:
+    lines = log_lines()
+    script = Script()
+    run = script.attach(tmp_path)
+    script.steps(run, 2)
+    shown(run, 1)
+    with control.Hold():
+        script.steps(run, 3)
+        run.end()
+    script.attach(tmp_path, attempt=2).restore()
+    assert "had finished step 1 and begins again at step 0: 2 steps are lost" in lines[-1]
+
+
 @pytest.mark.parametrize("automatic", [False, True])
 def test_a_wait_for_the_loss_is_time_of_the_step_and_not_of_data(tmp_path, automatic) -> None:
     script = Script()

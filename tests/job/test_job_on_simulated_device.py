@@ -46,9 +46,9 @@ def test_a_run_resumes_from_a_snapshot_of_the_device_bit_for_bit(stage, tmp_path
     assert stage.steps(folder, 2) == [{2, 3}] * WORLD
 
 
-@pytest.mark.parametrize("read", ["before", "after"])
+@pytest.mark.parametrize("read", ["before", "after", "one-rank"])
 def test_survivors_save_the_last_step_while_their_devices_spin(stage, agent, tmp_path, read):
-    """The host stops where the script reads its loss: before or after the optimizer."""
+    """The host stops where the script reads its loss, or where its launch queue is full."""
     given = SMALL | {"DRILL_DEVICE": "simulated", "DRILL_STEPS": 10**6, "agent": agent.socket}
     given["DRILL_READ"] = read
     survivors = [0, 1, 3]
@@ -96,3 +96,48 @@ def test_the_command_line_chooses_the_device(tmp_path):
         timeout=300,
     )
     assert (done.returncode, done.stdout) == (0, "True\n"), done.stderr
+
+
+KILLED_IN_STEP_18 = """
+import os, signal
+import torch, torch.distributed as dist
+import outrider
+from drills.accelerator import BACKEND, DEVICE_TYPE, backend
+
+backend.install()
+dist.init_process_group(BACKEND)
+model = torch.nn.Linear(1, 1, bias=False, device=DEVICE_TYPE)
+model.weight.data.zero_()
+optimizer = torch.optim.SGD(model.parameters(), lr=1)
+run = outrider.attach(model=model, optimizer=optimizer, save_every_steps=10)
+restored = run.restore()
+while restored is None:
+    with run.step() as step:
+        if step.number == 18:
+            dist.barrier()
+            if dist.get_rank() == 2:
+                os.kill(os.getpid(), signal.SIGKILL)
+        model.weight.grad = -torch.ones_like(model.weight)
+        dist.all_reduce(model.weight.grad)
+        optimizer.step()
+        step.report(loss=model.weight.item())
+print(f"restored {restored} with weight {model.weight.item()}")
+dist.barrier()
+run.close()
+"""
+
+
+def test_the_launcher_resumes_the_documented_loop_at_the_step_before_a_kill(tmp_path):
+    (tmp_path / "train.py").write_text(KILLED_IN_STEP_18)
+    words = ["run", "--standalone", "--nproc-per-node=3", "--max-restarts=1", "train.py"]
+    given = {"OUTRIDER_JOB": "j", "OUTRIDER_SNAPSHOTS": str(tmp_path), "GLOO_SOCKET_IFNAME": "lo"}
+    done = subprocess.run(
+        [sys.executable, "-m", "outrider.cli.shell", *words],
+        env=os.environ | given | {"OUTRIDER_AGENT": "", "OUTRIDER_LOCAL_DIR": str(tmp_path)},
+        cwd=tmp_path,
+        capture_output=True,
+        text=True,
+        timeout=280,
+    )
+    assert done.returncode == 0, done.stderr
+    assert done.stdout.count("restored 17 with weight 54.0") == 3, done.stdout + done.stderr
