@@ -20,6 +20,7 @@ from rich.console import Console
 from rich.table import Table
 
 from detectors.witness.views import IncidentView
+from drills.accelerator import DEVICE_TYPE
 from drills.cluster.disk import Disk, mount_disk
 from drills.cluster.network import Loopback, Namespaces
 from drills.drill.campaign.cluster import CampaignCluster, model_environment
@@ -411,10 +412,13 @@ async def _run_calm(site: CampaignSite, plan: _Plan, log: Callable[[str], None])
         folder.mkdir()
         steps = site.last_step() + 1
         log(f"the same {steps} steps without faults, for comparison")
+        reference = plan.job
+        if reference.device == DEVICE_TYPE:  # its kernels are the CPU's, which is much faster
+            reference = msgspec.structs.replace(reference, device="cpu")
         environment = os.environ | {
             "DRILL_STEPS": str(steps),
             "DRILL_SEED": str(plan.seed),
-            **model_environment(plan.job),
+            **model_environment(reference),
             "DRILL_OUT": str(folder),
             "DRILL_ADDRESS": "127.0.0.1",
             "DRILL_SAVE_EVERY": "0",
