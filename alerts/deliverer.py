@@ -196,9 +196,7 @@ class DelivererMetrics:
                     headers={"WWW-Authenticate": "Bearer"},
                 )
             connections.remove(request.transport)
-            return web.Response(
-                body=await self.text(ledger), headers={"Content-Type": CONTENT_TYPE_LATEST}
-            )
+            return server.metrics_answer(request, await self.text(ledger), CONTENT_TYPE_LATEST)
 
         application = web.Application()
         application.router.add_get("/metrics", metrics)

@@ -111,6 +111,8 @@ class NodeKeys:
         self._revoked: dict[str, int] = {}
         #: Node -> the newest credential with which it has sent a request.
         self._newest: OrderedDict[str, NodeCredential] = OrderedDict()
+        #: Node -> generation, token and heartbeat keys of that credential, derived only once.
+        self._derived: dict[str, tuple[int, str, tuple[bytes, ...]]] = {}
 
     def set_revoked(self, revoked: Mapping[str, int]) -> None:
         """Replace the revocations: node -> newest generation that is refused."""
@@ -126,6 +128,9 @@ class NodeKeys:
 
     def heartbeat_keys(self, node: str, generation: int) -> tuple[bytes, ...]:
         """Return the keys that may have signed a node's heartbeat; none if it is revoked."""
+        known = self._derived.get(node)
+        if known is not None and self._revoked.get(node, 0) < generation == known[0]:
+            return known[2]
         return tuple(one.heartbeat_key for one in self._candidates(node, generation))
 
     def node_of(self, token: str) -> str | None:
@@ -136,6 +141,9 @@ class NodeKeys:
         name = unquote(rest.rpartition(".")[0])
         if not generation.isdecimal() or len(generation) > 18 or not 0 < len(name) <= NAME_MAX:
             return None
+        known = self._derived.get(name)
+        if known and self._revoked.get(name, 0) < known[0] and compare_digest(known[1], token):
+            return name
         for candidate in self._candidates(name, int(generation)):
             if compare_digest(candidate.token, token):
                 self._remember(candidate)
@@ -151,6 +159,12 @@ class NodeKeys:
     def _remember(self, credential: NodeCredential) -> None:
         known = self._newest.get(credential.node)
         if known is None or known.generation < credential.generation:
-            self._newest[credential.node] = credential
+            node, generation = credential.node, credential.generation
+            self._newest[node] = credential
+            self._derived[node] = (
+                generation,
+                credential.token,
+                self.heartbeat_keys(node, generation),
+            )
             while len(self._newest) > REMEMBERED_MAX:
-                self._newest.popitem(last=False)
+                del self._derived[self._newest.popitem(last=False)[0]]

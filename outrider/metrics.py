@@ -59,6 +59,7 @@ _AGENT: Final = (
             "outrider_agent_orders_stale_total": "Orders dropped because of an outdated fence.",
             "outrider_agent_commands_total": "Commands sent to local ranks.",
             "outrider_agent_signals_dropped_total": "Signals lost: memory and disk were full.",
+            "outrider_agent_signals_shed_total": "Outdated routine signals left out of a backlog.",
             "outrider_agent_spool_errors_total": "Failed writes of the spool.",
             "outrider_agent_spool_bytes": "Size of the signals on disk.",
             "outrider_agent_socket_refusals_total": "Connections refused at the local socket.",
@@ -456,6 +457,12 @@ _ALL: Final[tuple[Metric, ...]] = (
         type="gauge",
         component="witness",
         help="Acknowledged events on disk for a restart of this witness; at most 100,000.",
+    ),
+    Metric(
+        name="outrider_witness_signals_shed_total",
+        type="counter",
+        component="witness",
+        help="Steps and readings that gave way to newer ones because this witness was overloaded.",
     ),
     Metric(
         name="outrider_brake",

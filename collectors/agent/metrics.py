@@ -19,6 +19,7 @@ from typing import TYPE_CHECKING, Any, Literal, NamedTuple
 from collectors.agent.http_messages import read_headers
 from collectors.agent.loop import EventLoop
 from outrider.errors import InputError
+from outrider.gzip_pages import accepts_gzip, to_gzip
 from outrider.hashes import compare_digest
 from outrider.metrics import METRICS
 from outrider.signals import PHASES, Signal, SignalData, as_figure
@@ -277,20 +278,23 @@ def _handler(page: MetricsPage, tokens: tuple[str, ...]) -> type[socketserver.St
 
         def handle(self) -> None:
             method, target, _ = self.rfile.readline(REQUEST_LINE_BYTES_MAX).split()
-            given = read_headers(self.rfile).get(b"authorization", b"")
+            headers = read_headers(self.rfile)
+            given = headers.get(b"authorization", b"")
             if allowed and not any(compare_digest(given, one) for one in allowed):
                 self._reply(401, b"a viewer's token is needed\n", "text/plain")
             elif method != b"GET":
                 self._reply(501, b"the method is GET\n", "text/plain")
             elif target.partition(b"?")[0] != b"/metrics":
                 self._reply(404, b"the page is /metrics\n", "text/plain")
+            elif accepts_gzip(headers.get(b"accept-encoding", b"").decode("latin-1")):
+                self._reply(200, to_gzip(page.render()), CONTENT_TYPE, "Content-Encoding: gzip\r\n")
             else:
                 self._reply(200, page.render(), CONTENT_TYPE)
 
-        def _reply(self, status: int, body: bytes, content_type: str) -> None:
-            challenge = "WWW-Authenticate: Bearer\r\n" if status == 401 else ""
+        def _reply(self, status: int, body: bytes, content_type: str, headers: str = "") -> None:
+            headers += "WWW-Authenticate: Bearer\r\n" if status == 401 else ""
             head = (
-                f"HTTP/1.0 {status} {_PHRASES[status]}\r\n{challenge}"
+                f"HTTP/1.0 {status} {_PHRASES[status]}\r\n{headers}"
                 f"Content-Type: {content_type}\r\nContent-Length: {len(body)}\r\n\r\n"
             )
             self.wfile.write(head.encode() + body)

@@ -28,6 +28,7 @@ from collectors.agent.metrics import (
     MetricsServer,
     metric_family,
 )
+from collectors.agent.outgoing import OutgoingSignals
 from collectors.agent.partner import PartnerCopies, PartnerSettings
 from collectors.agent.rank_stacks import StackSampler
 from collectors.agent.ranks import RankManager
@@ -35,7 +36,7 @@ from collectors.agent.slots import SlotTable
 from collectors.agent.spool import CHECK_SECONDS, Spool
 from collectors.agent.state import Folders, boot_id, lower_oom_score, next_start
 from collectors.agent.supervisor import Supervisor
-from collectors.agent.transport import WitnessLink, send_new
+from collectors.agent.transport import WitnessLink, all_read_summaries, send_new
 from collectors.runtime.discovery import DiscoveredCollectors, make_context
 from collectors.runtime.files import replace_file
 from collectors.runtime.memory import release_free_memory
@@ -44,7 +45,7 @@ from outrider import __version__
 from outrider.config.agent import AgentSection
 from outrider.config.fleet import FleetSection
 from outrider.config.security import SecuritySection
-from outrider.config.site import Config, SiteSection, site_timeouts
+from outrider.config.site import Config, SiteSection, site_policy, site_timeouts
 from outrider.config.witness import WitnessSection
 from outrider.credentials import AgentCredential
 from outrider.errors import InputError
@@ -223,6 +224,11 @@ class Agent:
             )
             for member in members
         ]
+        self.outgoing = OutgoingSignals(
+            lambda signal: self.spool.add(signal, wake=False),
+            lambda: all_read_summaries(self.links),
+            site_policy(config).gpu_slow_ratio,
+        )
         self.heartbeats = HeartbeatSender(
             self._port,
             self._witness_addresses,
@@ -280,7 +286,7 @@ class Agent:
         lower_oom_score()
         self.ranks.adopt()
         self.spool.start()
-        self.loop.before_waiting = lambda: send_new(self.spool, self.links)
+        self.loop.before_waiting = self._send_new
         self.loop.every(CHECK_SECONDS, self._check_spool)
         for link in self.links:
             link.start()
@@ -299,6 +305,7 @@ class Agent:
 
     def _close(self) -> None:
         self.log.info("agent ends")
+        self.outgoing.flush(self.loop.clock.monotonic())
         self._check_spool()
         for link in self.links:
             link.stop()
@@ -312,6 +319,10 @@ class Agent:
         self.folders.close()
         self.loop.close()
 
+    def _send_new(self) -> None:
+        self.outgoing.flush(self.loop.clock.monotonic())
+        send_new(self.spool, self.links)
+
     def _check_spool(self) -> None:
         if not all(link.collect_answer() for link in self.links):
             self.spool.interrupt()
@@ -324,12 +335,12 @@ class Agent:
         self.log.failure("a part of the agent failed", error)
 
     def _on_collector_signal(self, signal: Signal) -> None:
-        self.spool.add(signal, wake=False)
+        self.outgoing.add(signal)
         self.ranks.on_collector_signal(signal)
 
     def _on_rank_signal(self, signal: Signal) -> None:
         # The spool first: it rejects values that cannot be sent, which would break the page too.
-        self.spool.add(signal, wake=False)
+        self.outgoing.add(signal)
         self.jobs.observe(signal)
 
     def _on_ranks_changed(self) -> None:
@@ -410,6 +421,7 @@ class Agent:
             "orders_stale_total": self.order_filter.stale,
             "commands_total": self.ranks.commands,
             "signals_dropped_total": self.spool.dropped,
+            "signals_shed_total": self.spool.shed,
             "spool_errors_total": self.spool.disk_errors,
             "spool_bytes": self.spool.disk_bytes(),
             "socket_refusals_total": self.server.refused,

@@ -3,6 +3,9 @@
 Memory holds the newest signals, so a disk that hangs blocks nothing. Every second a thread
 writes to disk what some witness has not acknowledged; while all witnesses answer, that is
 hardly ever necessary. When memory and disk are full the oldest signals are dropped and counted.
+
+A witness that is far behind gets only the newest step of each rank and reading of each GPU, so that
+a fault does not wait behind them, and what is sent again does not add to an overload.
 """
 
 import os
@@ -10,6 +13,8 @@ import struct
 import threading
 import time
 from collections import deque
+from collections.abc import Hashable
+from itertools import islice
 from pathlib import Path
 from typing import NamedTuple
 
@@ -17,6 +22,7 @@ import msgspec
 
 from collectors.runtime.files import replace_file
 from outrider.signals import Signal, SignalData
+from outrider.step_summaries import is_routine, topics
 from outrider.wire import UNREADABLE, signal_id
 
 #: Signals kept in memory: minutes at tens per second, about 2 MB at 400 bytes each.
@@ -32,12 +38,16 @@ SEGMENT_BYTES = 1 << 20
 CHECK_SECONDS = 1.0
 #: A signal is written only after this time: a healthy witness acknowledges within about 10 ms.
 SETTLE_SECONDS = 0.1
-#: Kinds that come all the time and are soon outdated, and how many fit a socket's buffer for sure.
-ROUTINE_KINDS = frozenset({"step", "gpu_state"})
+#: Routine signals that fit a socket's buffer for sure.
 ROUTINE_SIGNALS_MAX = 32
+#: A witness is far behind if more signals wait for it.
+BACKLOG_SIGNALS = 200
+#: Ranks and GPUs whose newest routine signal is known.
+TOPICS_MAX = 4096
 
 _ENTRY = struct.Struct("<QI")
 _encoder = msgspec.msgpack.Encoder()
+_decoder = msgspec.msgpack.Decoder(Signal)
 
 
 class SpoolEntry(NamedTuple):
@@ -57,7 +67,8 @@ class _Segment(NamedTuple):
 class Spool:
     """Thread-safe queue of signals, with a read position for each witness.
 
-    `dropped` counts signals lost because memory and disk were full or unreadable.
+    `dropped` counts signals lost because memory and disk were full or unreadable. `shed` counts
+    outdated routine signals that were not sent, once for each witness.
 
     Args:
         folder: for segments and positions.
@@ -94,8 +105,13 @@ class Spool:
             self._acknowledged = dict.fromkeys(witnesses, self._number)
         #: The newest signal for which the senders were woken.
         self._announced = self._number
-        #: The newest signal that is not one of `ROUTINE_KINDS`.
+        #: The newest signal that is not routine.
         self._urgent = 0
+        #: Rank or GPU -> number of its newest routine signal.
+        self._newest: dict[Hashable, int] = {}
+        #: Witness -> number up to which `shed` has counted.
+        self._shed_until = dict.fromkeys(witnesses, 0)
+        self.shed = 0
         self._stopping = False
         self._write_now = threading.Event()
         #: False until this start has created a segment: an older one may end in a partial entry.
@@ -130,7 +146,13 @@ class Spool:
             name = signal_id(*self._name, number)
             body = _encode(msgspec.structs.replace(signal, id=name))
             self._number = number  # after encoding, so that a failure leaves no gap
-            if signal.kind not in ROUTINE_KINDS:
+            if is_routine(signal):
+                for topic in topics(signal):
+                    self._newest.pop(topic, None)
+                    self._newest[topic] = number
+                while len(self._newest) > TOPICS_MAX:
+                    del self._newest[next(iter(self._newest))]
+            else:
                 self._urgent = number
             self._memory.append(SpoolEntry(number, body))
             if len(self._memory) == MEMORY_SIGNALS_MAX // 2:
@@ -161,6 +183,11 @@ class Spool:
             self._announced = self._number
             return list(self._memory)
 
+    @property
+    def newest(self) -> int:
+        """Number of the last signal that was added."""
+        return self._number
+
     def position(self, witness: str) -> int:
         """Return the number of the last signal that a witness has acknowledged."""
         return self._acknowledged[witness]
@@ -186,22 +213,45 @@ class Spool:
     ) -> list[SpoolEntry]:
         """Return the next signals for a witness; wait up to `wait_seconds` for the first."""
         self.wait(witness, wait_seconds)
+        while entries := self._entries_after(self._acknowledged[witness], witness):
+            later = len(self._memory) if entries[-1].number < self._number else 0
+            if len(entries) + later <= BACKLOG_SIGNALS:
+                return _limit_bytes(entries[:count_max], bytes_max)
+            if current := self._without_outdated(entries, witness):
+                return _limit_bytes(current[:count_max], bytes_max)
+            self.acknowledge(witness, entries[-1].number)
+        return []
+
+    def _entries_after(self, after: int, witness: str) -> list[SpoolEntry]:
+        """Return what follows a number in memory, or in the segment that has it."""
         with self._changed:
-            after = self._acknowledged[witness]
             if self._memory and self._memory[0].number <= after + 1:
                 # Numbers in memory have no gaps, which gives the index.
-                first = after + 1 - self._memory[0].number
-                end = min(first + count_max, len(self._memory))
-                return _limit_bytes([self._memory[i] for i in range(first, end)], bytes_max)
+                return list(islice(self._memory, after + 1 - self._memory[0].number, None))
             segments = [segment for segment in self._segments if segment.last > after]
             before = self._memory[0].number if self._memory else self._number + 1
         for segment in segments:
             found = [entry for entry in read_segment(segment.path) if after < entry.number < before]
             if found:
-                return _limit_bytes(found[:count_max], bytes_max)
+                return found
         # Neither in memory nor on disk: dropped while this witness was away. Skip to what exists.
         self.acknowledge(witness, before - 1)
         return []
+
+    def _without_outdated(self, entries: list[SpoolEntry], witness: str) -> list[SpoolEntry]:
+        with self._changed:
+            newest = dict(self._newest)
+        current = []
+        counted = self._shed_until[witness]
+        for entry in reversed(entries):
+            about = _routine_topics(entry)
+            # Of an earlier start of the agent, the newest among these entries stays.
+            if not about or entry.number in [newest.setdefault(one, entry.number) for one in about]:
+                current.append(entry)
+            elif entry.number > counted:
+                self._shed_until[witness] = max(self._shed_until[witness], entry.number)
+                self.shed += 1
+        return current[::-1]
 
     def acknowledge(self, witness: str, number: int) -> None:
         """Record that `witness` has all signals up to `number`."""
@@ -297,6 +347,14 @@ def _encode(signal: Signal) -> bytes:
         text = signal.text[:2000] if signal.text else None
         body = _encoder.encode(msgspec.structs.replace(signal, data=data, text=text))
     return body
+
+
+def _routine_topics(entry: SpoolEntry) -> list[Hashable]:
+    try:
+        signal = _decoder.decode(entry.body)
+    except UNREADABLE:
+        return []  # the witness refuses it, and it is counted there
+    return topics(signal) if is_routine(signal) else []
 
 
 def _limit_bytes(entries: list[SpoolEntry], bytes_max: int) -> list[SpoolEntry]:

@@ -28,6 +28,7 @@ from outrider.config.witness import Member
 from outrider.wire import (
     BOOT_HEADER,
     FORMAT,
+    FORMAT_HEADER,
     NODE_HEADER,
     SENT_HEADER,
     UNREADABLE,
@@ -45,6 +46,9 @@ BATCH_SIGNALS_MAX = 500
 BATCH_BYTES_MAX = 1 << 20
 #: A witness that does not answer within this time is contacted again on a new connection.
 REPLY_SECONDS = 5.0
+#: A witness that takes requests and answers too late gets twice the time, up to this: requests that
+#: are sent again would add to its load.
+REPLY_SECONDS_MAX = 20.0
 #: First and longest wait after a failure; short, because a witness restarts in about a second.
 RETRY_SECONDS = (0.1, 2.0)
 #: Time between two log lines about one witness.
@@ -55,11 +59,34 @@ ANSWER_BYTES_MAX = 4 << 20
 HEAD_BYTES = 2048
 #: How long a sender without signals sleeps; a new signal and the agent's end wake it.
 IDLE_SECONDS = 5.0
-_POST = "POST /v1/signals"
+POST_SIGNALS = "POST /v1/signals"
 _PEEK_NOW = socket.MSG_PEEK | socket.MSG_DONTWAIT
+_FORMAT_LINE = f"\r\n{FORMAT_HEADER}: ".encode()
 _PLAIN_ANSWER = re.compile(
     rb"HTTP/1\.1 200 [^\r]*\r\n(?:[^\r]+\r\n)*?Content-Length: (\d{1,6})\r\n(?:[^\r]+\r\n)*\r\n"
 )
+
+
+def node_headers(member: Member, node: str, boot: str, token: str) -> str:
+    """Return the headers of every request of a node to a witness."""
+    host = f"[{member.address}]" if ":" in member.address else member.address
+    return (
+        f"Host: {host}:{member.http_port}\r\nAuthorization: Bearer {token}\r\n"
+        f"{NODE_HEADER}: {node}\r\n{BOOT_HEADER}: {boot}\r\n"
+    )
+
+
+def extra_patience(extra_seconds: float, waited_seconds: float) -> float:
+    """Return what the next answer may take beyond `REPLY_SECONDS`, after one was waited for."""
+    allowed = REPLY_SECONDS + extra_seconds
+    if waited_seconds >= 0.9 * allowed:
+        return min(2 * allowed, REPLY_SECONDS_MAX) - REPLY_SECONDS
+    return extra_seconds if waited_seconds > REPLY_SECONDS / 5 else 0.0
+
+
+def http_message(request: str, headers: str, body: bytes = b"") -> bytes:
+    """Return a request, such as `GET /path`, as it is sent."""
+    return f"{request} HTTP/1.1\r\n{headers}\r\n".encode("latin-1") + body
 
 
 class _Connection:
@@ -69,29 +96,49 @@ class _Connection:
 
     Args:
         headers: sent with every request.
+
+    Attributes:
+        names_format: the last answer with status 200 named a format; None: there was none yet.
     """
 
     def __init__(
         self,
         member: Member,
         trust: "ReloadingContext | None",
-        headers: dict[str, str],
+        headers: str,
         timeout_seconds: float,
     ) -> None:
         self._member = member
         self._trust = trust
         self._timeout_seconds = timeout_seconds
-        host = f"[{member.address}]" if ":" in member.address else member.address
-        self._headers = f"Host: {host}:{member.http_port}\r\n" + "".join(
-            f"{name}: {value}\r\n" for name, value in headers.items()
-        )
+        #: Added to the time-out of answers, after some came too late.
+        self._extra_seconds = 0.0
+        self._held_seconds = max(0.0, timeout_seconds - REPLY_SECONDS)
+        self._headers = headers
+        self.names_format: bool | None = None
         self._socket: socket.socket | None = None
         self._reader: io.BufferedReader | None = None
 
     def exchange(self, request: str, headers: str = "", body: bytes = b"") -> tuple[int, bytes]:
         """Send a request, such as `GET /path`; return the status and body of the answer."""
-        (self._socket or self._connect()).sendall(self._message(request, headers, body))
-        return self.receive()
+        channel = self._socket or self._connect()
+        began = time.monotonic()
+        try:
+            channel.sendall(self._message(request, headers, body))
+            return self.receive()
+        finally:
+            extra = extra_patience(
+                self._extra_seconds, time.monotonic() - began - self._held_seconds
+            )
+            if extra != self._extra_seconds:
+                self._extra_seconds = extra
+                self._set_timeout()
+
+    def _set_timeout(self) -> None:
+        if self._socket is not None:
+            self._socket.settimeout(self._timeout_seconds + self._extra_seconds)
+            if self._trust is None:
+                _wait_in_kernel(self._socket)
 
     def _connect(self) -> socket.socket:
         address = self._member.address
@@ -99,15 +146,14 @@ class _Connection:
         channel = socket.create_connection(target, self._timeout_seconds)  # type: ignore[arg-type]
         self._socket = channel  # for `close`, if one of the next steps fails
         channel.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-        if self._trust is None:
-            _wait_in_kernel(channel)
-        else:
+        if self._trust is not None:
             channel = self._socket = self._trust.wrap_socket(channel, server_hostname=address)
+        self._set_timeout()
         self._reader = io.BufferedReader(channel.makefile("rb", 0), HEAD_BYTES)
         return channel
 
     def _message(self, request: str, headers: str, body: bytes) -> bytes:
-        return f"{request} HTTP/1.1\r\n{self._headers}{headers}\r\n".encode("latin-1") + body
+        return http_message(request, self._headers + headers, body)
 
     @property
     def is_plain(self) -> bool:
@@ -144,6 +190,8 @@ class _Connection:
         received = self._reader.peek()
         if not received:
             raise ConnectionError("no answer")
+        if received.startswith(b"HTTP/1.1 200"):
+            self.names_format = _FORMAT_LINE in received
         plain = _PLAIN_ANSWER.match(received)
         if plain and b"close" not in plain[0] and plain.end() + int(plain[1]) == len(received):
             return 200, self._reader.read(len(received))[plain.end() :]
@@ -173,7 +221,7 @@ def _wait_in_kernel(channel: socket.socket) -> None:
         channel.setsockopt(socket.SOL_SOCKET, option, limit)
 
 
-class _Batch(NamedTuple):
+class Batch(NamedTuple):
     """Signals with their request, and the answer that acknowledges all of them."""
 
     entries: list[SpoolEntry]
@@ -182,13 +230,14 @@ class _Batch(NamedTuple):
     acknowledgement: bytes
 
     @staticmethod
-    def of(entries: list[SpoolEntry]) -> "_Batch":
+    def of(entries: list[SpoolEntry]) -> "Batch":
+        """Return the batch of these signals, to be sent now."""
         body = msgspec.msgpack.encode([msgspec.Raw(entry.body) for entry in entries])
         headers = (
             f"Content-Type: application/msgpack\r\nContent-Length: {len(body)}\r\n"
             f"{SENT_HEADER}: {time.monotonic():.6f}\r\n"
         )
-        return _Batch(
+        return Batch(
             entries, headers, body, encode_acknowledgement(_decode_id(entries[-1].body).id)
         )
 
@@ -197,10 +246,15 @@ def send_new(spool: Spool, links: "list[WitnessLink]") -> None:
     """Have the spool's new signals sent. For the agent's loop; never waits."""
     is_direct = spool.has_new_routine() and all(link.collect_answer() for link in links)
     if is_direct and (entries := spool.take_new()):
-        batch = _Batch.of(entries)
+        batch = Batch.of(entries)
         if not all(link.send_now(batch) for link in links):
             spool.interrupt()
     spool.wake_senders()
+
+
+def all_read_summaries(links: "list[WitnessLink]") -> bool:
+    """Return whether the witnesses that have answered read summaries of steps, and one has."""
+    return {link.reads_summaries for link in links} - {None} == {True}
 
 
 class WitnessLink:
@@ -250,17 +304,13 @@ class WitnessLink:
         self._spool = spool
         self._wait_seconds = wait_seconds
         self._on_orders = on_orders
-        self._headers = {
-            "Authorization": f"Bearer {token}",
-            NODE_HEADER: node,
-            BOOT_HEADER: boot,
-        }
+        self._headers = node_headers(member, node, boot, token)
         self._stopping = threading.Event()
         self._signals = _Connection(member, self._trust, self._headers, REPLY_SECONDS)
         orders = _Connection(member, self._trust, self._headers, wait_seconds + REPLY_SECONDS)
         #: Held while `_signals` is in use, and what `send_now` has sent there without an answer.
         self._sending = threading.Lock()
-        self._unanswered: _Batch | None = None
+        self._unanswered: Batch | None = None
         self._threads = [
             threading.Thread(
                 target=self._repeat,
@@ -276,6 +326,11 @@ class WitnessLink:
         self._batch_max = BATCH_SIGNALS_MAX
         self._last_order = 0
 
+    @property
+    def reads_summaries(self) -> bool | None:
+        """Whether the witness reads summaries of steps; None: it has not answered yet."""
+        return self._signals.names_format
+
     def start(self) -> None:
         """Start the threads."""
         for thread in self._threads:
@@ -286,7 +341,7 @@ class WitnessLink:
         self._stopping.set()
         self._spool.interrupt()
 
-    def send_now(self, batch: _Batch) -> bool:
+    def send_now(self, batch: Batch) -> bool:
         """Send signals from the caller's thread. Return False if this link's thread has to."""
         if not self._sending.acquire(blocking=False):
             return False
@@ -296,7 +351,7 @@ class WitnessLink:
             if self._spool.position(self.member.name) + 1 != batch.entries[0].number:
                 return False
             self._unanswered = batch
-            return self._signals.send_now(_POST, batch.headers, batch.body)
+            return self._signals.send_now(POST_SIGNALS, batch.headers, batch.body)
         finally:
             self._sending.release()
 
@@ -345,8 +400,10 @@ class WitnessLink:
                 if batch is not None:
                     self._on_answer(batch, *connection.receive())
                 elif entries := self._next_entries():
-                    batch = _Batch.of(entries)
-                    self._on_answer(batch, *connection.exchange(_POST, batch.headers, batch.body))
+                    batch = Batch.of(entries)
+                    self._on_answer(
+                        batch, *connection.exchange(POST_SIGNALS, batch.headers, batch.body)
+                    )
             except BaseException:
                 connection.close()  # before the loop can use it
                 raise
@@ -359,7 +416,7 @@ class WitnessLink:
             wait_seconds=0.0,
         )
 
-    def _on_answer(self, batch: _Batch, status: int, answer: bytes) -> None:
+    def _on_answer(self, batch: Batch, status: int, answer: bytes) -> None:
         if status in (400, 413):
             self._on_refused(batch.entries)
             return

@@ -9,6 +9,7 @@ import json
 import tempfile
 import time
 from collections.abc import Mapping
+from datetime import datetime
 from pathlib import Path
 from typing import Any
 
@@ -156,17 +157,40 @@ def enroll(
         replace_secret(Path(out), lines)
 
 
+_TIME = click.DateTime(
+    [f"%Y-%m-%dT%H:%M{rest}{zone}" for rest in ("", ":%S", ":%S.%f") for zone in ("", "%z")]
+)
+
+
 @click.command()
 @config_option
 @click.option("--out", type=click.Path(dir_okay=False), help="Write there, not to standard output.")
-def journal(config: Path | None, out: str | None) -> None:
-    """Merge the witnesses' journals on this machine into one trace for `outrider replay`."""
-    from detectors.witness.journal import merge
+@click.option(
+    "--since", type=_TIME, metavar="TIME", help="From this time, such as 2026-03-01T02:30."
+)
+@click.option("--until", type=_TIME, metavar="TIME", help="Up to this time.")
+def journal(
+    config: Path | None,
+    out: str | None,
+    since: datetime | None = None,
+    until: datetime | None = None,
+) -> None:
+    """Merge the witnesses' journals on this machine into one trace for `outrider replay`.
+
+    Times are local unless they end with a zone, such as `Z`. The trace has whole files, so up to
+    five minutes more at each end. Of an expired time, `--since` gives what led to incidents.
+    """
+    from detectors.witness.journal_files import merge
     from outrider.config.witness import WitnessSection
     from outrider.errors import InputError
 
     section = read_config(require_config(config)).get(WitnessSection)
-    lines = merge(Path(section.state_dir), tuple(member.name for member in section.members))
+    lines = merge(
+        Path(section.state_dir),
+        tuple(member.name for member in section.members),
+        since.timestamp() if since else None,
+        until.timestamp() if until else float("inf"),
+    )
     first = next(lines)
     try:
         if out not in (None, "-"):

@@ -280,6 +280,7 @@ class EngineRunner:
             self._ready.set()
         self._job_signals[signal.job] = signal
         self._describers[signal.job] = {signal.node}
+        self._journal.job_known(signal.job, signal)
         self.jobs[signal.job] = Job(
             job=signal.job,
             slots=tuple((node, gpu) for node, gpu in slots),
@@ -318,6 +319,7 @@ class EngineRunner:
         self._job_signals.pop(job, None)
         self._new_jobs.pop(job, None)
         self._describers.pop(job, None)
+        self._journal.job_known(job, None)
         self._assembler.forget(job)
         self._precedence.forget(job)
         if self.store is not None:

@@ -1,8 +1,8 @@
 """What a witness writes to its own disk: the journal, and what it has acknowledged.
 
 The journal has all signals that the witness received, as a trace for `outrider replay`.
-There are two files (`signals.jsonl.gz`, and `decisions.jsonl.gz` with all decisions) and one
-predecessor of each. Writing is buffered, compressed to about a tenth, and done outside the event
+`journal_files` describes its files; `decisions.jsonl.gz` has all decisions, and one
+predecessor. Writing is buffered, compressed to about a tenth, and done outside the event
 loop: a disk that fails or hangs costs the journal, never a decision. After a crash the files are
 readable up to the last second.
 
@@ -16,10 +16,9 @@ are not kept: agents send newer ones.
 import asyncio
 import contextlib
 import gzip
-import heapq
 import os
-import zlib
-from collections.abc import Iterator
+import time
+from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
 from typing import IO, Any, Final
@@ -29,15 +28,24 @@ import structlog
 from msgspec.structs import replace
 
 from detectors.core.suspicions import RENEW_PART
+from detectors.witness.journal_files import (
+    FILE_SECONDS,
+    SIGNALS,
+    FileHeader,
+    closed_name,
+    header_line,
+)
+from detectors.witness.journal_files import merge as merge  # noqa: PLC0414 - its earlier place
+from detectors.witness.journal_lines import FORMAT, LinePacker
 from outrider.clock import Clock
-from outrider.errors import InputError
 from outrider.fleet import Fleet
 from outrider.incidents import Verdict, Vote
-from outrider.signals import Signal, encode_json
+from outrider.signals import Signal
 from outrider.wire import UNREADABLE
 
-#: The signals' file in a witness's folder.
-SIGNALS = "signals.jsonl.gz"
+#: A file of signals ends at this part of `bytes_max`, so that the oldest can give way in parts.
+FILES_MIN = 8
+DECISIONS_BYTES_MAX = 256 << 20
 #: Largest buffer while a disk hangs; further lines are dropped and counted.
 WAITING_BYTES_MAX = 64 << 20
 
@@ -49,13 +57,34 @@ class Journal:
 
     def __init__(self, folder: Path, fleet: Fleet, witness: str, bytes_max: int) -> None:
         header = msgspec.to_builtins(fleet) | {"kind": "fleet"}
-        self._to = b',"to":["' + witness.encode() + b'"]}\n'
-        self.signals = Ring(folder / SIGNALS, bytes_max, _encoder.encode(header) + b"\n")
-        self.decisions = Ring(folder / "decisions.jsonl.gz", bytes_max, b"")
+        self._fleet = {key: msgspec.Raw(_encoder.encode(value)) for key, value in header.items()}
+        self._is_on = bytes_max > 0
+        #: Job -> its newest description, for the header of the next file.
+        self._jobs: dict[str | None, Signal] = {}
+        self._packer = LinePacker(witness, self._add_line)
+        self.signals = SignalFiles(folder / SIGNALS, bytes_max, self._begin_file)
+        decisions_max = min(bytes_max, DECISIONS_BYTES_MAX)
+        self.decisions = Ring(folder / "decisions.jsonl.gz", decisions_max, b"")
+
+    def _add_line(self, line: bytes) -> None:
+        self.signals.add(line)
+
+    def _begin_file(self) -> bytes:
+        self._packer.begin_file()
+        header = FileHeader(format=FORMAT, began=time.time(), jobs=tuple(self._jobs.values()))
+        return header_line(self._fleet, header)
 
     def signal(self, signal: Signal) -> None:
-        """Add a signal as a line of a trace, with the witness that received it."""
-        self.signals.add(encode_json(signal)[:-1] + self._to)
+        """Add a signal that the witness has received."""
+        if self._is_on:
+            self._packer.add(signal)
+
+    def job_known(self, job: str, description: Signal | None) -> None:
+        """Note where a job's ranks are, so that a trace can begin at any file; None: it is over."""
+        if description is None:
+            self._jobs.pop(job, None)
+        else:
+            self._jobs[job] = description
 
     def decision(self, now: float, decision: Any) -> None:
         """Add a decision; `type` names its class."""
@@ -70,6 +99,7 @@ class Journal:
 
     async def flush(self) -> None:
         """Write what is buffered."""
+        self._packer.flush()
         for ring in (self.signals, self.decisions):
             await ring.flush()
 
@@ -136,19 +166,29 @@ class Ring:
         self._file = self._raw = None
 
     def _write(self, block: bytes) -> None:
-        if self._file is None or self._raw is None or self._raw.tell() > self._bytes_max:
-            self.close()
-            self._path.parent.mkdir(parents=True, exist_ok=True)
-            if self._path.exists():
-                self._path.replace(predecessor(self._path))
-            # Only for the owner: signals have texts of users' programs.
-            flags = os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC
-            self._raw = os.fdopen(os.open(self._path, flags, 0o600), "wb")
-            self._file = gzip.GzipFile(fileobj=self._raw, mode="wb", compresslevel=1)
-            self._file.write(self._header)
+        if self._raw is None or self._raw.tell() > self._bytes_max:
+            self._open(predecessor)
+        self._append(block)
+
+    def _open(self, rename: Callable[[Path], Path]) -> None:
+        self.close()
+        self._path.parent.mkdir(parents=True, exist_ok=True)
+        if self._path.exists():
+            self._path.replace(rename(self._path))
+        # Only for the owner: signals have texts of users' programs.
+        flags = os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC
+        raw = os.fdopen(os.open(self._path, flags, 0o600), "wb")
+        self._file = gzip.GzipFile(fileobj=raw, mode="wb", compresslevel=1)
+        self._raw = raw
+        self._file.write(self._header)
+
+    def _append(self, block: bytes) -> int:
+        """Write lines, and return the size of the file."""
+        assert self._file is not None and self._raw is not None
         self._file.write(block)
         self._file.flush()
         self._raw.flush()
+        return self._raw.tell()
 
 
 def predecessor(path: Path) -> Path:
@@ -157,73 +197,41 @@ def predecessor(path: Path) -> Path:
     return path.with_name(f"{name}.1.{kind}")
 
 
-# --- merging the journals of several witnesses ---
+class SignalFiles(Ring):
+    """The files of signals: a new one every `FILE_SECONDS`; `JournalRetention` deletes the old.
 
-
-class _Time(msgspec.Struct):
-    t: float
-
-
-_time_decoder = msgspec.json.Decoder(_Time)
-
-
-def merge(folder: Path, names: tuple[str, ...]) -> Iterator[bytes]:
-    """Yield the lines of one trace: the header, then all witnesses' signals in time order.
-
-    An older file whose times are later than those of the newer one is of another boot, and is left
-    out, because its clock is another one.
-
-    Raises:
-        InputError: there is no journal, or one cannot be read.
+    Args:
+        begin_file: returns the header of the next file; lines from then on belong to that file.
     """
-    header = b""
-    files = []
-    for name in names:
-        newest = folder / name / SIGNALS
-        older = predecessor(newest)
-        if not newest.exists():
-            continue
-        header = _header(newest)
-        start = _first_time(newest)
-        before = _first_time(older) if older.exists() else None
-        if start is not None and before is not None and before <= start:
-            files.append(older)
-        files.append(newest)
-    if not files:
-        raise InputError("holds no journal of a configured witness", file=str(folder))
-    yield header
-    for _, line in heapq.merge(*(_timed_lines(path) for path in files), key=lambda pair: pair[0]):
-        yield line
 
+    def __init__(self, path: Path, bytes_max: int, begin_file: Callable[[], bytes]) -> None:
+        super().__init__(path, bytes_max, begin_file())
+        self._begin_file = begin_file
+        self._began_t = time.monotonic()
+        self._size = 0
 
-def _timed_lines(path: Path) -> Iterator[tuple[float, bytes]]:
-    """Yield (time, line) with times that never decrease; skip incomplete lines."""
-    latest = 0.0
-    try:
-        with gzip.open(path, "rb") as file:
-            next(file, b"")
-            for line in file:
-                try:
-                    latest = max(latest, _time_decoder.decode(line).t)
-                except UNREADABLE:
-                    continue
-                yield latest, line if line.endswith(b"\n") else line + b"\n"
-    except (EOFError, zlib.error):  # still being written, or cut off by a crash
-        return
-    except OSError as error:
-        raise InputError(f"cannot be read: {error.strerror or error}", file=str(path)) from None
+    async def flush(self) -> None:
+        """Write what is buffered, and end the file if it is old or large."""
+        if self._busy or not self._waiting:
+            return
+        now = time.monotonic()
+        ends = now - self._began_t >= FILE_SECONDS or self._size > self._bytes_max // FILES_MIN
+        header = self._begin_file() if ends else None
+        await super().flush()
+        if header is not None:
+            self._busy = True
+            try:
+                await asyncio.to_thread(self.close)
+            finally:
+                self._busy = False
+            self._header = header
+            self._began_t = now
+            self._size = 0
 
-
-def _first_time(path: Path) -> float | None:
-    return next((time for time, _ in _timed_lines(path)), None)
-
-
-def _header(path: Path) -> bytes:
-    try:
-        with gzip.open(path, "rb") as file:
-            return file.readline()
-    except OSError as error:
-        raise InputError(f"cannot be read: {error.strerror or error}", file=str(path)) from None
+    def _write(self, block: bytes) -> None:
+        if self._file is None:
+            self._open(closed_name)
+        self._size = self._append(block)
 
 
 log = structlog.get_logger()

@@ -14,6 +14,7 @@ import sys
 import time
 from collections import Counter
 from collections.abc import Callable, Coroutine, Iterable
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -28,6 +29,7 @@ from detectors.witness.api.server import Access, Pages, serve
 from detectors.witness.engine_memory_files import EngineMemoryFiles
 from detectors.witness.engine_runner import EngineRunner
 from detectors.witness.journal import AcknowledgedStore, Journal
+from detectors.witness.journal_retention import JournalRetention
 from detectors.witness.kept_commands import KeptCommands
 from detectors.witness.leader import Leader
 from detectors.witness.ledger import make_ledger
@@ -45,6 +47,7 @@ from detectors.witness.operator_input import MOVED, RELEASED, REVOKED
 from detectors.witness.order_board import OrderBoard
 from detectors.witness.power import PowerProbes
 from detectors.witness.recent_state import RecentState
+from detectors.witness.routine_queue import RoutineQueue
 from detectors.witness.views import (
     CouncilView,
     OutOfService,
@@ -75,11 +78,16 @@ from outrider.wire import HEARTBEAT_BYTES_MAX, WireError, unpack_heartbeat
 
 #: Datagrams read before the event loop continues with other work (about 2 ms).
 TURN_MAX = 256
+#: Pause before the next read if datagrams follow each other faster, seconds. Waking for each one
+#: costs more than handling it.
+READ_PAUSE_SECONDS = 0.01
 #: Requested size of the kernel's buffer: two seconds of 12,500 nodes; the kernel may grant less.
 BUFFER_BYTES = 8 << 20
 #: Datagrams read at once after a stall: what the buffer can hold, so that reading ends.
 DRAIN_MAX = 1 << 17
 log = structlog.get_logger()
+#: Time between two turns of work on routine signals that wait, seconds.
+BACKLOG_SECONDS = 0.02
 #: How often a witness renews its presence and checks that of the others, seconds.
 PRESENCE_SECONDS = 1.0
 #: After its own start a witness calls no other down for this long: they start together.
@@ -127,6 +135,8 @@ class HeartbeatReceiver:
         self.forged_t = float("-inf")
         self.shared_t = float("-inf")
         self._loop: asyncio.AbstractEventLoop | None = None
+        self._read_t = float("-inf")
+        self._pause: asyncio.TimerHandle | None = None
         family = socket.AF_INET6 if ":" in address else socket.AF_INET
         self._socket = socket.socket(family, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK)
         self._socket.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, BUFFER_BYTES)
@@ -147,10 +157,24 @@ class HeartbeatReceiver:
     def start(self, loop: asyncio.AbstractEventLoop) -> None:
         """Read datagrams as they arrive."""
         self._loop = loop
-        loop.add_reader(self._socket.fileno(), self.read, TURN_MAX)
+        loop.add_reader(self._socket.fileno(), self._on_readable, loop)
+
+    def _on_readable(self, loop: asyncio.AbstractEventLoop) -> None:
+        before, self._read_t = self._read_t, loop.time()
+        if self.read(TURN_MAX) < TURN_MAX and self._read_t - before < READ_PAUSE_SECONDS:
+            loop.remove_reader(self._socket.fileno())
+            self._pause = loop.call_later(READ_PAUSE_SECONDS, self._after_pause, loop)
+
+    def _after_pause(self, loop: asyncio.AbstractEventLoop) -> None:
+        if 1 < self.read(TURN_MAX) < TURN_MAX:
+            self._pause = loop.call_later(READ_PAUSE_SECONDS, self._after_pause, loop)
+        else:
+            self.start(loop)
 
     def close(self) -> None:
         """Stop reading and close the socket."""
+        if self._pause is not None:
+            self._pause.cancel()
         if self._loop is not None:
             self._loop.remove_reader(self._socket.fileno())
         self._socket.close()
@@ -229,6 +253,9 @@ class Witness:
         self.journal = Journal(
             Path(self.section.state_dir) / name, fleet, name, self.section.journal_bytes_max
         )
+        self.retention = JournalRetention(
+            Path(self.section.state_dir) / name, self.section, self.ledger
+        )
         engine = Engine(fleet, policy, name, self.names, CodeBook(config.get(CatalogueSection)))
         self.engine = EngineRunner(
             engine,
@@ -263,6 +290,9 @@ class Witness:
             self.engine.jobs, self.recent_state.is_silent, self.recent_state.is_gone
         )
         self.rights.on_wait = lambda signal: self.store.add_signal(signal, waits=True)
+        self.routine = RoutineQueue(
+            partial(agents.pass_on, self._on_signal, self.rights), self.clock.monotonic
+        )
         access = Access.from_section(security, self.node_keys)
         access.node_certificates = bool(self.member.tls_node_ca)
         self._clusters = _clusters_of_teams(config)
@@ -310,6 +340,7 @@ class Witness:
                 self.engine.run,
                 self.leader.run,
                 self.journal.run,
+                self.retention.run,
                 self.memory.run,
             )
             async with asyncio.TaskGroup() as group:
@@ -388,6 +419,7 @@ class Witness:
             self.section.signals_queue_max,
             self.rights,
             self.engine.stored,
+            self.routine,
         )
         operators.add_routes(self.pages, metrics, self._fleet, self._policy)
         account = self.config.get(SecuritySection).enroll_account
@@ -422,11 +454,12 @@ class Witness:
                 log.warning("own_stall", seconds=round(self.lag_seconds, 3), drained=drained)
             for signal in self.rights.advance(now):
                 self._on_signal(signal)
+            self.routine.advance()
             self.engine.advance()
             deadline = self.engine.next_deadline()
-            pause = tick
+            pause = min(tick, BACKLOG_SECONDS) if self.routine else tick
             if deadline is not None:
-                pause = min(tick, max(0.001, deadline - self.clock.monotonic()))
+                pause = min(pause, max(0.001, deadline - self.clock.monotonic()))
             # Counted from before the engine's work: nothing is read during it, so long work is a
             # stall like any other.
             expected = now + pause
@@ -618,6 +651,8 @@ class Witness:
         if self.commands.error:
             found.append(f"pause and revocations are not kept on disk: {self.commands.error}")
         found += self.ledger.warnings()
+        found += self.routine.warnings()
+        found += self.retention.warnings()
         found += self.rights.name_conflicts(self.clock.monotonic())
         errors = self.engine.errors + self.leader.errors
         if errors:
@@ -634,6 +669,7 @@ class Witness:
         yield "outrider_witness_leader", (), float(self.leader.leading)
         yield "outrider_witness_lag_seconds", (), self.lag_seconds
         yield "outrider_witness_signals_kept", (), float(self.store.signals)
+        yield "outrider_witness_signals_shed_total", (), float(self.routine.shed)
         for kind, count in self.engine.signals.items():
             yield "outrider_signals_total", (kind,), float(count)
         if self.receiver is not None:

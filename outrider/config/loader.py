@@ -205,8 +205,15 @@ def _choices(kind: Any) -> str:
 
 def line_of(text: str, path: KeyPath) -> int | None:
     """Return the line of a key, or of the table around it; None if a text search finds neither."""
-    if not path:
-        return None
+    lines = _lines_of_keys(text)
+    found = (lines[path[:end]] for end in range(len(path), 0, -1) if path[:end] in lines)
+    return next(found, None)
+
+
+@functools.lru_cache(maxsize=1)
+def _lines_of_keys(text: str) -> dict[KeyPath, int]:
+    """Return the first line of each table and key; a large file is asked for thousands."""
+    lines: dict[KeyPath, int] = {}
     section: KeyPath = ()
     counts: Counter[KeyPath] = Counter()
     for number, line in enumerate(text.splitlines(), 1):
@@ -219,11 +226,10 @@ def line_of(text: str, path: KeyPath) -> int | None:
             if stripped.startswith("[["):
                 counts[section] += 1
                 section = (*section, counts[section] - 1)
-            if section == path:
-                return number
-        elif section == path[:-1] and re.match(rf'"?{re.escape(str(path[-1]))}"?\s*[=.]', stripped):
-            return number
-    return line_of(text, path[:-1])
+            lines.setdefault(section, number)
+        elif key := re.match(r"""(?:"([^"]*)"|([\w-]+))\s*[=.]""", stripped):
+            lines.setdefault((*section, key[2] or key[1]), number)
+    return lines
 
 
 @functools.cache

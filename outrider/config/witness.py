@@ -116,12 +116,15 @@ class WitnessSection(Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
     state_dir: SitePath = "outrider-state"
     #: Maximum size of one request with signals, in bytes. Larger ones are refused with status 413.
     batch_bytes_max: int = 4 << 20
-    #: Maximum number of signals that a witness accepts per second. Then it answers 503, and agents
-    #: send the signals later.
+    #: Maximum number of signals that a witness accepts per second, apart from steps and readings
+    #: of GPUs. Then it answers 503, and agents send the signals later.
     signals_queue_max: int = 50_000
-    #: Size of a journal file, compressed, in bytes. Two are kept; 1000 nodes fill one within hours.
-    #: 0: no journal.
-    journal_bytes_max: int = 256 << 20
+    #: Half of the room for a witness's journal, compressed, in bytes. `status` warns if the room
+    #: lasts for less than a day. 0: no journal.
+    journal_bytes_max: int = 3 << 30
+    #: Hours for which the journal is kept. What led to a confirmed incident is kept as long as the
+    #: ledger has the incident, in up to `journal_bytes_max`. More than 0.
+    journal_hours: float = 48.0
     #: Number of senders for which repeated signals are detected. Each takes about 200 bytes.
     nodes_max: int = 65_536
     #: Seconds between two checks whether the witness itself was stalled. Range: 0.01 to 1.
@@ -134,6 +137,8 @@ class WitnessSection(Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
         names = [member.name for member in self.members]
         if len(set(names)) != len(names):
             raise ValueError("members: two witnesses have the same name")
+        if not self.journal_hours > 0:
+            raise ValueError("journal_hours must be more than 0")
         if not 0.01 <= self.tick_seconds <= 1.0 or self.stall_seconds < 2 * self.tick_seconds:
             raise ValueError("tick_seconds must be 0.01..1 and stall_seconds at least twice that")
 

@@ -112,8 +112,9 @@ def settings(path: Path | None) -> list[Setting]:
 def _values(value: Any, path: KeyPath) -> Iterator[tuple[KeyPath, Any]]:
     """Yield the path and the value of each key, tables and lists of tables taken apart."""
     if isinstance(value, msgspec.Struct):
-        for field in msgspec.structs.fields(value):
-            yield from _values(getattr(value, field.name), (*path, field.encode_name))
+        # Not `msgspec.structs.fields`, which reads the types again for each node.
+        for name, key in zip(value.__struct_fields__, value.__struct_encode_fields__, strict=True):
+            yield from _values(getattr(value, name), (*path, key))
     elif isinstance(value, tuple) and any(isinstance(one, msgspec.Struct) for one in value):
         for index, one in enumerate(value):
             yield from _values(one, (*path, index))

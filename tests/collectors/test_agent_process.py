@@ -134,6 +134,7 @@ def test_forwards_job_and_exits_from_a_launcher_once(make_site: Callable[..., Si
         "ok": True,
         "node": "n1",
         "acts": False,
+        "parts": True,
     }
     launcher.send(
         {

@@ -1,6 +1,7 @@
 """Clients without a token cannot keep a scrape from the agent's metrics page."""
 
 import contextlib
+import gzip
 import socket
 import threading
 from collections.abc import Iterator
@@ -70,3 +71,16 @@ def test_a_request_that_trickles_in_is_cut_off(served: Served) -> None:
             slow.sendall(b"G")
             with contextlib.suppress(TimeoutError):
                 slow.recv(1)
+
+
+@pytest.mark.parametrize(
+    ("accepted", "is_compressed"),
+    [("gzip", True), ("br, GZIP;q=0.5", True), ("*", True), ("*, gzip;q=0", False), ("br", False)],
+)
+def test_the_page_is_compressed_on_request(served: Served, accepted, is_compressed) -> None:
+    client = served.connect()
+    client.sendall(REQUEST[:-2] + f"Accept-Encoding: {accepted}\r\n\r\n".encode())
+    with client.makefile("rb") as answer:
+        head, _, body = answer.read().partition(b"\r\n\r\n")
+    assert (b"Content-Encoding: gzip" in head) == bool(body) == is_compressed
+    assert gzip.decompress(body) == b""

@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from outrider.config.loader import ConfigError, load_struct
+from outrider.config.loader import ConfigError, line_of, load_struct
 from outrider.config.policy import PolicySection
 from outrider.config.site import read_config
 
@@ -33,3 +33,18 @@ def test_an_error_has_the_line_and_the_key_of_its_value(
 def test_an_error_of_a_whole_file_has_no_line() -> None:
     with pytest.raises(ConfigError, match=r"^outrider\.toml: must be a table$"):
         load_struct([], PolicySection, "outrider.toml", "a = 1\n")
+
+
+def test_the_text_is_searched_once_however_many_keys_are_asked_for() -> None:
+    class Counted(str):
+        __slots__ = ()
+        searches = 0
+
+        def splitlines(self, keepends=False):
+            Counted.searches += 1
+            return super().splitlines(keepends)
+
+    text = Counted("".join(f'[[fleet.nodes]]\nnode = "n{n}"\n"gpus" = 8\n' for n in range(300)))
+    lines = [line_of(text, ("fleet", "nodes", n, "gpus")) for n in range(300)]
+    assert lines == list(range(3, 901, 3)) and Counted.searches == 1
+    assert line_of(text, ("fleet", "nodes", 2, "rack")) == 7

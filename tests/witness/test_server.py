@@ -2,6 +2,7 @@
 
 import asyncio
 from collections.abc import AsyncIterator
+from functools import partial
 from typing import Any
 
 import pytest
@@ -15,12 +16,14 @@ from detectors.witness.api.server import Access, Pages, Role
 from detectors.witness.ledger.protocol import OrderTo
 from detectors.witness.ledger.sqlite import SqliteLedger
 from detectors.witness.metrics import Histograms, Metrics
+from detectors.witness.routine_queue import RoutineQueue
 from detectors.witness.views import SiteStatus
 from outrider.clock import SystemClock
 from outrider.config.policy import Policy
 from outrider.config.site import Config
 from outrider.signals import Signal, encode_batch
-from outrider.wire import Order, signal_id
+from outrider.step_summaries import summarize
+from outrider.wire import FORMAT_HEADER, Order, signal_id
 
 AGENT, VIEWER, OPERATOR = (
     {"Authorization": f"Bearer {word}"} for word in ("a" * 32, "v" * 32, "o" * 32)
@@ -240,3 +243,30 @@ async def test_a_failing_extension_does_not_stop_the_server(
     monkeypatch.setattr("detectors.witness.api.server.entry_points", lambda group: [Point()])
     site.pages.add_extensions()
     assert site.application().router.routes()
+
+
+@pytest.mark.parametrize(("accepted", "encoding"), [("gzip", "gzip"), ("identity", None)])
+async def test_metrics_are_compressed_on_request(client: Client, accepted, encoding) -> None:
+    async with client.get("/metrics", headers=VIEWER | {"Accept-Encoding": accepted}) as answer:
+        assert answer.headers.get("Content-Encoding") == encoding
+        assert "outrider_witness_leader 1.0" in await answer.text()
+
+
+async def test_steps_beyond_the_rate_do_not_keep_a_fault_out(ledger: SqliteLedger, clock) -> None:
+    received = []
+    pages = Pages(Access({Role.AGENT: ("a" * 32,)}), Config({}, None), ledger, None)
+    queue = RoutineQueue(partial(agents.pass_on, received.append, None), clock.monotonic)
+    board = agents.OrderBoard(ledger)
+    agents.add_routes(pages, SignalIntake(10), received.append, board, clock, 500, queue=queue)
+    steps = [Signal(t=1.0, kind="step", job="j", rank=rank, value=1) for rank in range(400)]
+    bodies = [
+        encode_batch(steps),
+        encode_batch(steps),
+        encode_batch(list(summarize(steps))),
+        batch(),
+    ]
+    async with TestClient(TestServer(pages.application(1 << 20))) as client:
+        for body in bodies:
+            async with client.post("/v1/signals", data=body, headers=AGENT) as answer:
+                assert (answer.status, answer.headers[FORMAT_HEADER]) == (200, "2")
+    assert [one.rank for one in received] == [*range(400)] * 3 + [None]

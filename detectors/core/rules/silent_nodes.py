@@ -175,6 +175,7 @@ class Facts:
         jobs: jobs with ranks on the node.
         hung_after: seconds without progress after which they hang.
         hard: whether the silence is past the hard limit.
+        jobs_hang: whether the silence, and the standstill of each job, is past its `hang_seconds`.
     """
 
     case: Case
@@ -186,6 +187,7 @@ class Facts:
     jobs: list[JobState]
     hung_after: float
     hard: bool
+    jobs_hang: bool = False
 
     @property
     def names(self) -> str:
@@ -280,7 +282,7 @@ def _unreachable(reason: str, shown: tuple[Evidence, ...], hard: bool) -> Findin
 
 def _mute(facts: Facts, shown: tuple[Evidence, ...]) -> Finding:
     names, now, jobs, hung_after = facts.names, facts.now, facts.jobs, facts.hung_after
-    if (
+    if facts.jobs_hang or (
         jobs
         and now >= facts.case.base + hung_after
         and all(now - state.moved_t >= hung_after * 0.9 for state in jobs)
@@ -360,6 +362,16 @@ def _lost(facts: Facts, none: int, shown: tuple[Evidence, ...]) -> Finding:
             "hard_limit",
             "restart",
             shown,
+        )
+    if facts.jobs_hang:
+        text = "silent for the hang_seconds of its job, which has made no progress since"
+        return Finding(
+            "node.lost",
+            True,
+            f"{names}, and its job has made no progress for its hang_seconds",
+            "job_limit",
+            "restart",
+            (*shown, case_evidence(case, now, "heartbeat", "confirm", text)),
         )
     return Finding("node.lost", False, names, "silent", "watch", shown)
 
@@ -537,6 +549,7 @@ class SilenceRule(Rule):
             case.since + self.policy.hard_limit_seconds,
             case.base + self.policy.hard_limit_seconds,
             case.base + self._hung_after(case),
+            self._jobs_hang_t(case),
             case.opened + HOLD_SECONDS,
             case.opened + PROBE_ANSWER_SECONDS,
             *(
@@ -554,6 +567,21 @@ class SilenceRule(Rule):
         return max(
             self.policy.heartbeat_timeout, self.policy.hang_steps * (state.steps.value or 0.0)
         )
+
+    def _jobs_hang_t(self, case: Case) -> float:
+        """Return when the node's jobs no longer wait for it by their own `hang_seconds`.
+
+        That is infinity if one has no such limit, or is in a phase to which it does not apply: the
+        node is taken from all its jobs.
+        """
+        ends = []
+        for state in self.cluster.jobs_on(case.node):
+            own = self.policy.jobs.get(state.name)
+            trains = state.stepping and state.phase in (None, "train", "data")
+            if own is None or own.hang_seconds is None or not trains:
+                return inf
+            ends.append(max(case.base, state.progress_t) + own.hang_seconds)
+        return max(ends, default=inf)
 
     def _hung_after(self, case: Case) -> float:
         seconds = self.policy.hung_after_seconds
@@ -635,6 +663,7 @@ class SilenceRule(Rule):
             jobs=self.cluster.jobs_on(case.node),
             hung_after=self._hung_after(case),
             hard=hard,
+            jobs_hang=now >= self._jobs_hang_t(case),
         )
 
     # --- evidence ---

@@ -10,11 +10,15 @@ from detectors.witness.api.server import Pages, Refusal, Role, answer, number
 from detectors.witness.job_descriptions import BatchDecoder
 from detectors.witness.node_rights import NodeRights
 from detectors.witness.order_board import OrderBoard
+from detectors.witness.routine_queue import RoutineQueue
+from outrider import step_summaries
 from outrider.clock import Clock
 from outrider.credentials import NAME_MAX
 from outrider.signals import Signal
 from outrider.wire import (
     BOOT_HEADER,
+    FORMAT,
+    FORMAT_HEADER,
     NODE_HEADER,
     SENT_HEADER,
     UNREADABLE,
@@ -29,6 +33,7 @@ RATE_SHARES = 25
 RATE_OF_NODE_MIN = 500.0
 #: A node's batch counts as at least one signal for so many bytes; a usual signal has about 200.
 SIGNAL_BYTES = 1024
+_ACKNOWLEDGEMENT_HEADERS = {"Content-Type": "application/json", FORMAT_HEADER: str(FORMAT)}
 
 
 class SignalIntake:
@@ -72,7 +77,11 @@ class SignalIntake:
         """
         fresh = []
         last = None
-        for signal in self._decoder.decode(body):
+        signals = self._decoder.decode(body)
+        for signal in signals:
+            if signal.kind == step_summaries.STEPS:
+                step_summaries.check(signal)
+        for signal in signals:
             last = signal.id or last
             if self._is_duplicate(signal.id, credential):
                 self.counts["duplicate"] += 1
@@ -141,6 +150,10 @@ class RateLimit:
         self._left -= count
         return True
 
+    def refund(self, count: int) -> None:
+        """Take back signals that were counted, and turned out not to count."""
+        self._left += count
+
 
 class NodeRates:
     """Limits each node with a credential of its own, so that none uses up the rate of all."""
@@ -168,6 +181,16 @@ def _batch_length(body: bytes) -> int:
             return first[0] & 0x0F if b"\x90" < first <= b"\x9f" else 1
 
 
+def pass_on(
+    sink: Callable[[Signal], None], rights: NodeRights | None, sender: str | None, signal: Signal
+) -> None:
+    """Give `sink` what an agent may say with a signal; of a summary, the step of each rank."""
+    is_summary = signal.kind == step_summaries.STEPS
+    for one in step_summaries.expand(signal) if is_summary else (signal,):
+        for admitted in rights.admit(sender, one, signal.t) if rights else (one,):
+            sink(admitted)
+
+
 async def _at_once(_node: str | None) -> bool:
     return True
 
@@ -181,14 +204,16 @@ def add_routes(
     rate_max: int,
     rights: NodeRights | None = None,
     stored: Callable[[str | None], Awaitable[bool]] = _at_once,
+    queue: RoutineQueue | None = None,
 ) -> None:
     """Add the two routes.
 
     Args:
         sink: gets each new signal.
-        rate_max: signals a second.
+        rate_max: signals a second, apart from those that `queue` can shed.
         rights: limits nodes with credentials of their own; None: there are none.
         stored: waits until signals are durable; returns whether those of a node are.
+        queue: decides when signals are passed on; None: at once.
     """
     limit = RateLimit(float(rate_max), clock.monotonic())
     node_rates = NodeRates(rate_max)
@@ -218,12 +243,17 @@ def add_routes(
         except (ValueError, *UNREADABLE) as error:
             raise Refusal(400, "format", f"not a batch of signals: {error}") from None
         for signal in signals:
-            for admitted in rights.admit(sender, signal, now) if rights else (signal,):
-                sink(admitted)
+            if signal.kind == step_summaries.STEPS and sender is not None:
+                node_rates.allows(sender, len(signal.data["ranks"]) - 1, now)  # for the next batch
+            if queue is None:
+                pass_on(sink, rights, sender, signal)
+            else:
+                limit.refund(step_summaries.is_routine(signal))  # steps must not keep faults out
+                queue.add(sender, signal)
         if not await stored(sender or request.headers.get(NODE_HEADER)):
             why = "neither the disk nor the ledger takes the signals"
             raise Refusal(503, "storage", why, {"Retry-After": "1"})
-        return web.Response(body=encode_acknowledgement(last), content_type="application/json")
+        return web.Response(body=encode_acknowledgement(last), headers=_ACKNOWLEDGEMENT_HEADERS)
 
     async def get_orders(request: web.Request) -> web.Response:
         node = request.query.get("node", "")

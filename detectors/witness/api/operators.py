@@ -14,7 +14,16 @@ from aiohttp import web
 
 from detectors.core.action_limits import Guard
 from detectors.core.recovery import is_pending
-from detectors.witness.api.server import Caller, Pages, Refusal, Role, answer, number, small_body
+from detectors.witness.api.server import (
+    Caller,
+    Pages,
+    Refusal,
+    Role,
+    answer,
+    metrics_answer,
+    number,
+    small_body,
+)
 from detectors.witness.api.teams import WHOLE_SITE, JobScope
 from detectors.witness.incident_record import PendingApproval, iso
 from detectors.witness.ledger.protocol import (
@@ -54,9 +63,8 @@ def add_routes(pages: Pages, metrics: Metrics, fleet: Fleet, policy: Policy) -> 
     async def healthz(_request: web.Request) -> web.Response:
         return answer({"ok": True})
 
-    async def metrics_page(_request: web.Request) -> web.Response:
-        body, kind = metrics.page()
-        return web.Response(body=body, headers={"Content-Type": kind})
+    async def metrics_page(request: web.Request) -> web.Response:
+        return metrics_answer(request, *metrics.page())
 
     async def status(request: web.Request) -> web.Response:
         return answer(pages.scope(request).of_status(await pages.status()))

@@ -41,6 +41,7 @@ from outrider.config.site import Config
 from outrider.credentials import EVERY_NODE, NodeCredential, NodeKeys
 from outrider.errors import OutriderError
 from outrider.fleet import Fleet
+from outrider.gzip_pages import accepts_gzip, to_gzip
 from outrider.wire import UNREADABLE, JsonObject
 
 log = structlog.get_logger()
@@ -594,6 +595,14 @@ def answer(data: Any, status: int = 200, headers: dict[str, str] | None = None) 
         headers=headers,
         content_type="application/json",
     )
+
+
+def metrics_answer(request: web.Request, body: bytes, content_type: str) -> web.Response:
+    """Return a page of metrics, compressed if the request asks for that."""
+    headers = {"Content-Type": content_type, "Vary": "Accept-Encoding"}
+    if accepts_gzip(request.headers.get("Accept-Encoding", "")):
+        return web.Response(body=to_gzip(body), headers=headers | {"Content-Encoding": "gzip"})
+    return web.Response(body=body, headers=headers)
 
 
 async def small_body(request: web.Request) -> JsonObject:

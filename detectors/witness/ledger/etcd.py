@@ -7,6 +7,7 @@ no call to etcd.
 """
 
 import contextlib
+import sqlite3
 import ssl
 import time
 import uuid
@@ -100,6 +101,11 @@ class EtcdLedger:
 
     async def changed(self, timeout_seconds: float) -> bool:
         return await self._follower.changed(timeout_seconds)
+
+    @property
+    def replica(self) -> sqlite3.Connection:
+        """This process's copy of the tables, to read. Raises LedgerError if it is outdated."""
+        return self._follower.database()
 
     def warnings(self) -> list[str]:
         found = []

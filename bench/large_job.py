@@ -1,0 +1,82 @@
+"""One job of N nodes against real witnesses, ledger, deliverer and coordinator, on loopback.
+
+    python bench/large_job.py --nodes 1250 [--etcd] [--json]
+
+The nodes are emulated (`drills/large_job`), with eight ranks each. The job starts, trains, loses a
+GPU, loses two more of which one during the restart, and loses a node. docs/how-to/sizing.md
+explains the figures. With `--json` the last line is one JSON object.
+"""
+
+import argparse
+import asyncio
+import gc
+import json
+import os
+import sys
+import tempfile
+import time
+from pathlib import Path
+
+from drills.drill.processes import DrillError
+from drills.large_job.scenario import LargeJob
+from drills.large_job.site import LargeSite
+
+
+async def measure(options: argparse.Namespace, folder: Path) -> dict[str, float]:
+    """Play all scenes, and return their figures."""
+    began = time.monotonic()
+    site = LargeSite(folder, options.nodes, options.witnesses, options.hang, etcd=options.etcd)
+    async with site.running():
+        gc.freeze()  # a collection of all nodes would stop the emulation for long
+        job = LargeJob(site, options.step)
+        async with job.running():
+            scenes = {
+                "start": job.start,
+                "training": lambda: job.train(options.steps),
+                "Xid": job.xid,
+                "Xid during a restart": job.xid_during_restart,
+                "silent node": job.silent_node,
+            }
+            for name, scene in scenes.items():
+                print(f"{time.monotonic() - began:4.0f} s: {name}", file=sys.stderr, flush=True)
+                await scene()
+            for incident in await job.finish():
+                print(f"other incident: {incident}", file=sys.stderr)
+        for warning in sorted({text for one in await site.statuses() for text in one.warnings}):
+            print(f"warning: {warning}", file=sys.stderr)
+    return job.figures | {"load": os.getloadavg()[0], "total_seconds": time.monotonic() - began}
+
+
+def main() -> int:
+    """Run the benchmark."""
+    parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
+    parser.add_argument("--nodes", type=int, default=125, help="at least 14")
+    parser.add_argument("--witnesses", type=int, default=3)
+    parser.add_argument("--etcd", action="store_true", help="start an etcd of one as the ledger")
+    parser.add_argument("--step", type=float, default=6.0, help="seconds of a step")
+    parser.add_argument("--steps", type=int, default=10, help="steps of the scene without a fault")
+    parser.add_argument("--hang", type=float, default=12.0, help="the job's hang_seconds")
+    parser.add_argument("--keep", type=Path, help="a new folder in which logs and state stay")
+    parser.add_argument("--json", action="store_true")
+    options = parser.parse_args()
+    if options.nodes < 14:
+        parser.error("--nodes: at least 14, so that no fault is on the coordinator's node")
+    with tempfile.TemporaryDirectory() as temporary:
+        folder = (options.keep or Path(temporary) / "site").resolve()
+        folder.mkdir(parents=True)
+        try:
+            figures = asyncio.run(measure(options, folder))
+        except DrillError as error:
+            print(f"large_job: {error}", file=sys.stderr)
+            return 1
+    rounded = {name: round(value, 3 if value < 1000 else None) for name, value in figures.items()}
+    if options.json:
+        setup = {"nodes": options.nodes, "witnesses": options.witnesses, "etcd": options.etcd}
+        print(json.dumps(setup | rounded))
+    else:
+        print("\n".join(f"{name:40} {value:>14,}" for name, value in rounded.items()))
+    return 0
+
+
+if __name__ == "__main__":
+    sys.exit(main())

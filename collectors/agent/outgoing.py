@@ -1,0 +1,146 @@
+"""Send less of what is routine: one signal for a node's steps, and readings that say something.
+
+The rules read a GPU's state for two things. Heat, a low clock and a request for recovery show in
+the reading itself. Load and power matter only after a job's last step, to see which GPU the others
+wait for. So a reading without such a sign is held back, and dropped if a step finishes after it.
+No I/O; time is an argument.
+"""
+
+import math
+from collections.abc import Callable, Hashable
+from dataclasses import dataclass, field
+from typing import Final
+
+from outrider.signals import NUMBER, Signal
+from outrider.step_summaries import is_routine, summarize, topics
+
+#: Readings of a collector are sent at least this often, for the console's charts, seconds.
+REFRESH_SECONDS: Final = 60.0
+#: After a sign of trouble all readings are sent for this long, so that its end is seen, seconds.
+AFTER_SIGN_SECONDS: Final = 60.0
+#: Readings wait for the next step for so many times the last one, and for the next read of pages.
+STEPS_HELD: Final = 1.25
+HELD_EXTRA_SECONDS: Final = 1.0
+HELD_SECONDS_MAX: Final = 15.0
+#: A GPU is idle below this utilisation, percent. After `IDLE_SECONDS` of that, a job that hangs on
+#: it has been judged.
+IDLE_UTIL: Final = 5.0
+IDLE_SECONDS: Final = 600.0
+#: A clock counts as low this much above the rule's limit.
+CLOCK_MARGIN: Final = 0.05
+#: The one reason for a lower clock that healthy GPUs have under load.
+USUAL_THROTTLE: Final = "sw_power_cap"
+GPUS_MAX: Final = 128
+
+
+@dataclass(slots=True)
+class _Readings:
+    """The readings of one collector. Times are monotonic seconds.
+
+    Attributes:
+        new, held: those of this turn of the loop, and those that wait for a step.
+        clocks: GPU -> its last clock under load.
+    """
+
+    new: list[Signal] = field(default_factory=list)
+    held: list[Signal] = field(default_factory=list)
+    clocks: dict[Hashable, float] = field(default_factory=dict)
+    busy_t: float = -math.inf
+    sent_t: float = -math.inf
+    sign_t: float = -math.inf
+
+
+class OutgoingSignals:
+    """Stands before the spool. Signals keep their order, except for readings that are held back.
+
+    Args:
+        send: gets each signal that is to be sent.
+        reads_summaries: returns whether the witnesses read summaries of steps.
+        slow_ratio: `gpu_slow_ratio` of the site.
+    """
+
+    def __init__(
+        self,
+        send: Callable[[Signal], object],
+        reads_summaries: Callable[[], bool],
+        slow_ratio: float,
+    ) -> None:
+        self._send = send
+        self._reads_summaries = reads_summaries
+        self._clock_share = min(1.0, slow_ratio + CLOCK_MARGIN)
+        self._steps: list[Signal] = []
+        self._readings: dict[str | None, _Readings] = {}
+        #: Job -> until when its next step is expected.
+        self._expected: dict[str | None, float] = {}
+
+    def add(self, signal: Signal) -> None:
+        """Take a signal. Raises as `send` does, unless the signal is a routine one."""
+        if signal.kind == "gpu_state":
+            self._readings.setdefault(signal.source, _Readings()).new.append(signal)
+        elif signal.kind == "step" and signal.source == "page" and is_routine(signal):
+            self._steps.append(signal)
+        else:
+            self._send_steps()
+            self._send(signal)
+
+    def flush(self, now: float) -> None:
+        """Send what belongs together; call it before the agent's loop waits."""
+        self._send_steps()
+        for readings in self._readings.values():
+            if readings.new:
+                self._sort(readings, now)
+            if readings.held and not self._expects_steps(now):
+                self._send_readings(readings, readings.held, now)
+
+    def _send_steps(self) -> None:
+        if not self._steps:
+            return
+        steps, self._steps = self._steps, []
+        for signal in summarize(steps) if self._reads_summaries() else steps:
+            self._send(signal)
+        for step in steps:
+            finished = step.t - step.data["age_s"]
+            wait = STEPS_HELD * step.data["step_s"] + HELD_EXTRA_SECONDS
+            self._expected[step.job] = finished + min(wait, HELD_SECONDS_MAX)
+        if len(self._expected) == 1:
+            for readings in self._readings.values():
+                readings.held = [one for one in readings.held if one.t > finished]
+
+    def _expects_steps(self, now: float) -> bool:
+        """Return whether one job trains here: with several, a step says nothing of the others."""
+        stopped = [job for job, due in self._expected.items() if now >= due + IDLE_SECONDS]
+        for job in stopped:
+            del self._expected[job]
+        return len(self._expected) == 1 and all(now < due for due in self._expected.values())
+
+    def _sort(self, readings: _Readings, now: float) -> None:
+        new, readings.new = readings.new, []
+        if len(readings.clocks) > GPUS_MAX:
+            readings.clocks.clear()
+        for signal in new:
+            (gpu,) = topics(signal)
+            util, clock = signal.data.get("util"), signal.data.get("sm_mhz")
+            readings.clocks.pop(gpu, None)
+            if not isinstance(util, NUMBER) or util >= IDLE_UTIL:
+                readings.busy_t = now
+                if isinstance(clock, NUMBER):
+                    readings.clocks[gpu] = clock
+            throttled = any(one != USUAL_THROTTLE for one in signal.data.get("throttle") or ())
+            if throttled or signal.data.get("recovery_action"):
+                readings.sign_t = now
+        clocks = readings.clocks.values()
+        if clocks and min(clocks) < self._clock_share * max(clocks):
+            readings.sign_t = now
+        # Readings that arrive within a second are of one round.
+        is_due = not 1.0 < now - readings.sent_t < REFRESH_SECONDS
+        if is_due or now - readings.sign_t < AFTER_SIGN_SECONDS:
+            self._send_readings(readings, new, now)
+        elif now - readings.busy_t < IDLE_SECONDS:
+            readings.held += new
+
+    def _send_readings(self, readings: _Readings, signals: list[Signal], now: float) -> None:
+        readings.held = []
+        if now - readings.sent_t > 1.0:
+            readings.sent_t = now
+        for signal in signals:
+            self._send(signal)

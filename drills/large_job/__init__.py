@@ -1,0 +1,1 @@
+"""One large job on emulated nodes, against real witnesses, deliverer and coordinator."""

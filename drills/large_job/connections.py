@@ -1,0 +1,248 @@
+"""The connections of an emulated node. One event loop serves those of thousands, without threads.
+
+Each does what the agent's thread or the launcher's link does: the same requests, time-outs, waits
+and new connections.
+"""
+
+import asyncio
+import time
+from collections import Counter
+from collections.abc import Callable
+
+from collectors.agent import transport
+from collectors.agent.spool import Spool
+from outrider.config.witness import Member
+from outrider.launcher.messages import FromLauncher, ToLauncher, decode_to_launcher, encode
+from outrider.wire import FORMAT_HEADER, Order, decode_orders
+
+
+class Connection(asyncio.Protocol):
+    """A TCP connection from a node's own address, which is opened again when it ends.
+
+    Args:
+        counts: gets what was sent and received, by `name`.
+
+    Attributes:
+        is_cut: nothing is sent or read any more, and nothing is closed: the node has no power.
+    """
+
+    def __init__(
+        self, source: str, target: tuple[str, int], name: str, counts: Counter[str]
+    ) -> None:
+        self.is_cut = False
+        self._source = source
+        self._target = target
+        self._name = name
+        self._counts = counts
+        self._transport: asyncio.Transport | None = None
+        self._received = b""
+        self._delay = transport.RETRY_SECONDS[0]
+        self._opening: asyncio.Task[None] | None = None
+
+    @property
+    def is_open(self) -> bool:
+        """Whether it is connected."""
+        return self._transport is not None
+
+    def open(self, after_seconds: float = 0.0) -> None:
+        """Connect in the background."""
+        if not self.is_cut:
+            self._opening = asyncio.create_task(self._open(after_seconds))
+
+    async def _open(self, after_seconds: float) -> None:
+        await asyncio.sleep(after_seconds)
+        try:
+            await asyncio.get_running_loop().create_connection(
+                lambda: self, *self._target, local_addr=(self._source, 0)
+            )
+        except OSError as error:
+            self.connection_lost(error)
+
+    def close(self) -> None:
+        """Disconnect for good."""
+        self.is_cut = True
+        if self._opening is not None:
+            self._opening.cancel()
+        if self._transport is not None:
+            self._transport.abort()
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        assert isinstance(transport, asyncio.Transport)
+        self._transport = transport
+        self._received = b""
+        self._begin()
+
+    def connection_lost(self, _error: Exception | None) -> None:
+        self._counts["connections lost"] += self.is_open and not self.is_cut
+        self._transport = None
+        self.open(self._delay)
+        self._delay = min(2 * self._delay, transport.RETRY_SECONDS[1])
+
+    def data_received(self, data: bytes) -> None:
+        self._counts[f"bytes from {self._name}"] += len(data)
+        if not self.is_cut:
+            self._received += data
+            self._read()
+
+    def _write(self, message: bytes) -> None:
+        if self._transport is not None and not self.is_cut:
+            self._counts[f"bytes to {self._name}"] += len(message)
+            self._counts[f"messages to {self._name}"] += 1
+            self._transport.write(message)
+
+    def _begin(self) -> None:
+        raise NotImplementedError
+
+    def _read(self) -> None:
+        raise NotImplementedError
+
+
+class _WitnessConnection(Connection):
+    """HTTP with one request at a time."""
+
+    def __init__(self, source: str, member: Member, headers: str, counts: Counter[str]) -> None:
+        super().__init__(source, (member.address, member.http_port), member.name, counts)
+        self._headers = headers
+        #: When the answer is given up, monotonic seconds; None: none is awaited.
+        self._due: float | None = None
+        self._extra_seconds = 0.0
+
+    def check_time(self, now: float) -> None:
+        """Give up the connection if an answer is overdue."""
+        if self._transport is not None and self._due and now > self._due and not self.is_cut:
+            self._counts["time-outs"] += 1
+            self._note_wait(now)
+            self._transport.abort()
+
+    def _note_wait(self, now: float) -> None:
+        if self._due is not None:
+            waited = now - self._due + transport.REPLY_SECONDS + self._extra_seconds
+            self._extra_seconds = transport.extra_patience(self._extra_seconds, waited)
+
+    def _request(self, request: str, seconds: float, headers: str = "", body: bytes = b"") -> None:
+        self._due = time.monotonic() + seconds + self._extra_seconds
+        self._write(transport.http_message(request, self._headers + headers, body))
+
+    def _read(self) -> None:
+        head, end, body = self._received.partition(b"\r\n\r\n")
+        if not end or len(body) < int(head.partition(b"Content-Length: ")[2].partition(b"\r")[0]):
+            return
+        self._received = b""
+        self._note_wait(time.monotonic())
+        self._due = None
+        if head.startswith(b"HTTP/1.1 200"):
+            self._delay = transport.RETRY_SECONDS[0]
+            self._on_answer(head, body)
+        elif self._transport is not None:
+            self._counts["refusals"] += 1
+            self._transport.abort()
+
+    def _on_answer(self, head: bytes, body: bytes) -> None:
+        raise NotImplementedError
+
+
+class SignalConnection(_WitnessConnection):
+    """Sends a spool's signals to one witness."""
+
+    def __init__(
+        self, source: str, member: Member, headers: str, counts: Counter[str], spool: Spool
+    ) -> None:
+        super().__init__(source, member, headers, counts)
+        self.reads_summaries = False
+        self._spool = spool
+        self._last = 0
+        self._awaited = 0
+
+    def send(self) -> None:
+        """Send what waits, unless an answer is awaited."""
+        if self._due is not None or self._transport is None:
+            return
+        entries = self._spool.next_batch(
+            self._name,
+            count_max=transport.BATCH_SIGNALS_MAX,
+            bytes_max=transport.BATCH_BYTES_MAX,
+            wait_seconds=0.0,
+        )
+        if entries:
+            batch = transport.Batch.of(entries)
+            self._last = entries[-1].number
+            self._counts[f"signals to {self._name}"] += len(entries)
+            self._request(
+                transport.POST_SIGNALS, transport.REPLY_SECONDS, batch.headers, batch.body
+            )
+
+    def mark(self) -> None:
+        """Note the newest signal until now, for `has_delivered`."""
+        self._awaited = self._spool.newest
+
+    @property
+    def has_delivered(self) -> bool:
+        """Whether the signals up to the last `mark` are acknowledged, or never will be."""
+        return self.is_cut or self._spool.position(self._name) >= self._awaited
+
+    def _begin(self) -> None:
+        self._due = None
+        self.send()
+
+    def _on_answer(self, head: bytes, body: bytes) -> None:
+        self.reads_summaries = FORMAT_HEADER.encode() in head
+        self._spool.acknowledge(self._name, self._last)
+        self.send()
+
+
+class OrderConnection(_WitnessConnection):
+    """Polls one witness for a node's orders."""
+
+    def __init__(
+        self,
+        source: str,
+        member: Member,
+        headers: str,
+        counts: Counter[str],
+        poll: tuple[str, float],
+        on_order: Callable[[Order], None],
+    ) -> None:
+        """`poll`: the node, and how long the witness may hold its request, seconds."""
+        super().__init__(source, member, headers, counts)
+        self._node, self._wait_seconds = poll
+        self._on_order = on_order
+        self._after = 0
+
+    def _begin(self) -> None:
+        request = transport.orders_request(self._node, self._after, self._wait_seconds)
+        self._request(request, self._wait_seconds + transport.REPLY_SECONDS)
+
+    def _on_answer(self, head: bytes, body: bytes) -> None:
+        self._counts[f"order bytes from {self._name}"] += len(body)
+        for order in decode_orders(body):
+            self._after = max(self._after, order.number)
+            self._on_order(order)
+        self._begin()
+
+
+class CoordinatorConnection(Connection):
+    """A launcher's connection to the coordinator."""
+
+    def __init__(
+        self,
+        source: str,
+        target: tuple[str, int],
+        counts: Counter[str],
+        introduce: Callable[[], None],
+        on_message: Callable[[ToLauncher], None],
+    ) -> None:
+        super().__init__(source, target, "coordinator", counts)
+        self._introduce = introduce
+        self._on_message = on_message
+
+    def send(self, message: FromLauncher) -> None:
+        """Send a message."""
+        self._write(encode(message))
+
+    def _begin(self) -> None:
+        self._introduce()
+
+    def _read(self) -> None:
+        *lines, self._received = self._received.split(b"\n")
+        for line in filter(None, lines):
+            self._on_message(decode_to_launcher(line))

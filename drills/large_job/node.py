@@ -1,0 +1,392 @@
+"""An emulated node of a large job: agent, launcher and ranks, without processes or threads.
+
+Its messages come from the agent's and the launcher's own code. What is emulated is the hardware,
+and the ranks: they finish steps when they are told to, and write a snapshot in a fixed time.
+"""
+
+import asyncio
+import contextlib
+import json
+import random
+import struct
+import time
+import uuid
+from collections import Counter
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Final, cast
+
+from msgspec.structs import replace
+
+from collectors.agent.local_socket import JobDescription, RankEvent, decode_line
+from collectors.agent.loop import EventLoop
+from collectors.agent.outgoing import OutgoingSignals
+from collectors.agent.partner import PartnerCopies
+from collectors.agent.ranks import MembershipReporter, ProgressReporter, RankManager, RankNames
+from collectors.agent.slots import RankIdentity, SlotTable
+from collectors.agent.spool import Spool
+from collectors.agent.transport import node_headers
+from drills.large_job.connections import (
+    Connection,
+    CoordinatorConnection,
+    OrderConnection,
+    SignalConnection,
+)
+from outrider.config.agent import AgentSection
+from outrider.config.policy import Policy
+from outrider.config.witness import Member
+from outrider.launcher import messages
+from outrider.launcher.agent_link import description_line, exit_line
+from outrider.sdk.cells import SideCell, TrainerCell
+from outrider.signals import Signal, SignalData, encode_batch
+from outrider.wire import Order
+
+JOB: Final = "llm"
+GPUS: Final = 8
+#: From the order to the commit of a snapshot, and from a rank's start to its `hello`, seconds.
+SNAPSHOT_SECONDS: Final = 1.0
+HELLO_SECONDS: Final = 0.5
+XID_LINE: Final = "NVRM: Xid (PCI:0000:4b:00): 79, GPU has fallen off the bus."
+
+
+@dataclass(slots=True, kw_only=True)
+class Surroundings:
+    """What all emulated nodes share.
+
+    Attributes:
+        folder: for their spools.
+        loop, table, partner: what the agent's code needs and does not use here.
+        counts: bytes and messages of all connections.
+        silent: nodes that have lost their power.
+    """
+
+    folder: Path
+    members: tuple[Member, ...]
+    coordinator: tuple[str, int]
+    loop: EventLoop
+    table: SlotTable
+    partner: PartnerCopies
+    counts: Counter[str] = field(default_factory=Counter)
+    silent: set[str] = field(default_factory=set)
+    step: int = 0
+    random: "random.Random" = field(default_factory=lambda: random.Random(0))  # noqa: S311
+
+
+@dataclass(slots=True, eq=False)
+class _Rank:
+    """What `MembershipReporter` reads of a slot, and the reporter of the rank's page."""
+
+    rank: RankIdentity
+    reporter: ProgressReporter
+    ended: bool = False
+
+
+class EmulatedNode:
+    """One node with eight GPUs.
+
+    Args:
+        number: its place in the allocation.
+        identity: its name, address, boot and token.
+
+    Attributes:
+        attempt: whose ranks were started here; 0: none run.
+        is_ready: they have restored their state, and can finish steps.
+    """
+
+    def __init__(
+        self, number: int, identity: tuple[str, str, str, str], around: Surroundings
+    ) -> None:
+        self.name, self.address, boot, token = identity
+        self.attempt = 0
+        self.is_ready = False
+        self._number = number
+        self._around = around
+        self._start: messages.Start | None = None
+        self._ranks: list[_Rank] = []
+        self._executed: set[str] = set()
+        self._is_due = False
+        #: The socket of a real launcher, which takes the place of the emulated one.
+        self._real_launcher: asyncio.StreamWriter | None = None
+        names = tuple(member.name for member in around.members)
+        section = AgentSection()
+        self._step_seconds = section.step_signal_seconds
+        self._spool = Spool(
+            around.folder,
+            names,
+            node=self.name,
+            boot=boot,
+            start=1,
+            bytes_max=section.spool_bytes_max,
+        )
+        self._outgoing = OutgoingSignals(
+            lambda signal: self._spool.add(signal, wake=False),
+            lambda: all(one.reads_summaries for one in self.senders),
+            Policy().gpu_slow_ratio,
+        )
+        self._manager = RankManager(
+            loop=around.loop,
+            node=self.name,
+            boot=boot,
+            table=around.table,
+            emit=self._emit,
+            step_seconds=self._step_seconds,
+            launchers=lambda: 1,
+            partner=around.partner,
+            on_change=lambda: None,
+        )
+        self._membership = MembershipReporter(self.name, cast(SlotTable, self._ranks), self._emit)
+        self.senders: list[SignalConnection] = []
+        self._polls: list[OrderConnection] = []
+        for member in around.members:
+            link = (
+                self.address,
+                member,
+                node_headers(member, self.name, boot, token),
+                around.counts,
+            )
+            self.senders.append(SignalConnection(*link, self._spool))
+            poll = (self.name, section.order_wait_seconds)
+            self._polls.append(OrderConnection(*link, poll, self._on_order))
+        self.launcher = CoordinatorConnection(
+            self.address, around.coordinator, around.counts, self._join, self._on_message
+        )
+
+    @property
+    def agent_connections(self) -> list[Connection]:
+        """Those to the witnesses."""
+        return [*self.senders, *self._polls]
+
+    # --- the agent ---
+
+    def _emit(self, signal: Signal) -> None:
+        if signal.kind == "job":
+            self._around.counts["descriptions"] += 1
+            self._around.counts["description bytes"] += len(encode_batch([signal]))
+        self._outgoing.add(signal)
+        if not self._is_due:
+            self._is_due = True
+            asyncio.get_running_loop().call_soon(self._flush)
+
+    def _flush(self) -> None:
+        self._is_due = False
+        self._outgoing.flush(time.monotonic())
+        for sender in self.senders:
+            sender.send()
+
+    def every_second(self) -> None:
+        """Do what agent and launcher do by the clock."""
+        now = time.monotonic()
+        self.launcher.send(messages.Ping())
+        self._membership.report(now)
+        self._flush()
+        for connection in (*self.senders, *self._polls):
+            connection.check_time(now)
+
+    def _on_order(self, order: Order) -> None:
+        if order.id in self._executed:
+            return
+        self._executed.add(order.id)
+        self._around.counts[f"orders {order.order}"] += 1
+        loop = asyncio.get_running_loop()
+        if order.order == "probe":
+            answer = "none" if order.node in self._around.silent else "reply"
+            data: SignalData = {"by": self.name, "answer": answer, "order": order.id}
+            probe = Signal(
+                t=0, kind="probe", node=order.node, source="agent", value=answer, data=data
+            )
+            loop.call_later(AgentSection().probe_seconds, self._emit_now, probe)
+        elif order.order == "publish" and self.is_ready:
+            ranks = [one.rank for one in self._ranks]
+            data = {"cause": "emergency", "incident": order.incident, "fence": order.fence}
+            self._report_snapshot(ranks, {"state": "begin", **data})
+            path = f"/snapshots/{JOB}/fence-{order.fence}/step-{self._around.step}/MANIFEST"
+            committed = {"state": "committed", "manifest": path, **data}
+            loop.call_later(SNAPSHOT_SECONDS, self._report_snapshot, ranks, committed)
+        elif order.order == "restart" and self._real_launcher is None:
+            self.launcher.send(
+                messages.RestartOrder(
+                    attempt=order.attempt or 0, fence=order.fence, without=order.without
+                )
+            )
+
+    def _emit_now(self, signal: Signal) -> None:
+        self._emit(replace(signal, t=time.monotonic()))
+
+    def _report_snapshot(self, ranks: list[RankIdentity], data: SignalData) -> None:
+        for rank in ranks:
+            if rank.attempt == self.attempt:
+                event = RankEvent(kind="snapshot", value=self._around.step, data=data)
+                self._manager.on_rank_event(rank, event)
+
+    def _on_line(self, line: bytes) -> JobDescription | None:
+        """Handle a launcher's line, and return the job that it describes."""
+        message = decode_line(line, frames=0)
+        if message.exit is not None:
+            self._manager.on_exit_report(message.exit, 0)
+        if not isinstance(message.job, JobDescription):
+            return None
+        self._manager.on_job_description(message.job, 0)
+        return message.job
+
+    # --- the hardware ---
+
+    def read_gpus(self) -> None:
+        """Read the state of healthy GPUs."""
+        chance = self._around.random
+        for gpu in range(GPUS):
+            data: SignalData = {
+                "sm_mhz": 1980 - 15 * chance.randrange(4),
+                "sm_mhz_max": 1980,
+                "temp_c": 60 + chance.randrange(4),
+                "power_w": round(chance.uniform(500, 690), 3) if self.attempt else 70.0,
+                "power_limit_w": 700.0,
+                "util": 99 if self.attempt else 0,
+                "throttle": [],
+            }
+            self._emit(self._of_gpu(gpu, "gpu_state", data))
+
+    def repeat_counters(self) -> None:
+        """Report the counters of healthy GPUs, which collectors repeat every five minutes."""
+        none = {"corrected": 0, "uncorrected": 0}
+        for gpu in range(GPUS):
+            for scope in ("volatile", "aggregate"):
+                for where in ("dram", "sram"):
+                    self._emit(self._of_gpu(gpu, "ecc", {**none, "scope": scope, "where": where}))
+            self._emit(self._of_gpu(gpu, "row_remap", {**none, "pending": False, "failed": False}))
+            self._emit(self._of_gpu(gpu, "pcie", {"replay": 0, "width": 16, "width_max": 16}))
+
+    def lose_gpu(self) -> None:
+        """Let a GPU fall off the bus."""
+        xid = self._of_gpu(3, "xid", {})
+        self._emit(replace(xid, gpu=None, uuid=None, source="kmsg", value=79, text=XID_LINE))
+
+    def lose_power(self) -> None:
+        """Fall silent without closing anything."""
+        self._around.silent.add(self.name)
+        for connection in (*self.agent_connections, self.launcher):
+            connection.is_cut = True
+        self._end_ranks()
+
+    def _of_gpu(self, gpu: int, kind: str, data: SignalData) -> Signal:
+        return Signal(
+            t=time.monotonic(),
+            kind=kind,
+            node=self.name,
+            gpu=gpu,
+            pci=f"0000:{0x1B + 0x10 * gpu:02x}:00",
+            uuid=f"GPU-{uuid.uuid5(uuid.NAMESPACE_DNS, f'{self.name}/{gpu}')}",
+            source="nvml",
+            data=data,
+        )
+
+    # --- the launcher ---
+
+    def _join(self) -> None:
+        join = messages.Join(
+            job=JOB,
+            node=self.name,
+            address=self.address,
+            port=1,
+            ranks=GPUS,
+            master_port=1,
+            node_rank=self._number,
+            attempt=self.attempt,
+            site_acts=True,
+            is_new=self._start is None,
+            takes_parts=True,
+        )
+        self.launcher.send(join)
+
+    def _on_message(self, message: messages.ToLauncher) -> None:
+        if isinstance(message, messages.Start):
+            self._start = message
+            self._on_line(description_line(JOB, message, "", is_short=True))
+            first = message.first_rank(message.slots.index(self.name))
+            self._start_ranks(message.launch, message.attempt, first, message.world)
+        elif isinstance(message, messages.Stop):
+            self._around.counts["launchers stopped"] += 1
+            if (start := self._start) is not None and self.attempt:
+                first = start.first_rank(start.slots.index(self.name))
+                for rank in range(first, first + GPUS):
+                    self._on_line(exit_line(JOB, start, rank, 1000 + rank, -9, ended=True))
+            self._end_ranks()
+            self.launcher.send(messages.Ended(attempt=message.attempt, master_port=1))
+
+    async def serve_launcher(
+        self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
+    ) -> None:
+        """Be the agent's socket for the real launcher of the first node."""
+        self._real_launcher = writer
+        with contextlib.closing(writer), contextlib.suppress(OSError, asyncio.CancelledError):
+            await reader.readline()
+            hello = {"ok": True, "node": self.name, "acts": True, "parts": True}
+            writer.write(json.dumps(hello).encode() + b"\n")
+            while line := await reader.readline():
+                if (job := self._on_line(line)) is None:
+                    self._end_ranks()
+                elif job.attempt != self.attempt:
+                    world = len(job.slots or ()) + sum(count for _, count in job.nodes or ())
+                    self._start_ranks(job.launch or "", job.attempt, 0, world)
+
+    # --- the ranks ---
+
+    def _start_ranks(self, launch: str, attempt: int, first: int, world: int) -> None:
+        self._end_ranks()
+        self.attempt = attempt
+        ranks = [
+            RankIdentity(job=JOB, slot=rank, rank=rank, attempt=attempt, world=world, launch=launch)
+            for rank in range(first, first + GPUS)
+        ]
+        asyncio.get_running_loop().call_later(HELLO_SECONDS, self._attach, ranks)
+
+    def _attach(self, ranks: list[RankIdentity]) -> None:
+        if ranks[0].attempt != self.attempt:
+            return
+        now = time.monotonic()
+        for rank in ranks:
+            data = {"slot": rank.slot, "attempt": rank.attempt, "launch": rank.launch}
+            subject: RankNames = {"node": self.name, "job": JOB, "rank": rank.rank}
+            self._ranks.append(_Rank(rank, ProgressReporter(subject, data, self._step_seconds)))
+        self._membership.report(now)
+        self._read_pages([TrainerCell(phase_ns=int(now * 1e9))] * GPUS, now)
+        if self._around.step:
+            self._report_snapshot(ranks, {"state": "restored", "source": "memory"})
+        self.is_ready = True
+
+    def _end_ranks(self) -> None:
+        self.attempt = 0
+        self.is_ready = False
+        self._ranks.clear()
+
+    def finish_step(self, began: float, ended: float) -> None:
+        """Let all ranks finish the job's present step. Times are monotonic seconds."""
+        chance, step = self._around.random, self._around.step
+        seconds = ended - began
+        cells = [
+            TrainerCell(
+                step=step,
+                begin_ns=int((began - chance.uniform(0, 0.002)) * 1e9),
+                end_ns=int((ended - chance.uniform(0, 0.002)) * 1e9),
+                progress=step,
+                phase_ns=1,
+                phase="train",
+                loss=_single(2 + 5 * 0.999**step + chance.gauss(0, 0.05)),
+                grad_norm=_single(0.3 + 0.01 * (step % 7)),
+                lr=3e-4,
+                tokens=8192.0,
+                data_s=round(chance.uniform(0.001, 0.003), 9),
+                compute_s=round(seconds * chance.uniform(0.3, 0.303), 9),
+            )
+            for _ in self._ranks
+        ]
+        self._read_pages(cells, time.monotonic())
+
+    def _read_pages(self, cells: list[TrainerCell], now: float) -> None:
+        for rank, cell in zip(self._ranks, cells, strict=True):
+            for signal in rank.reporter.update(cell, SideCell(), now):
+                self._emit(signal)
+
+
+def _single(value: float) -> float:
+    """Return a number with the digits that a tensor of float32 gives."""
+    return float(struct.unpack("f", struct.pack("f", value))[0])

@@ -1,0 +1,338 @@
+"""The real processes of a site on this machine, its emulated nodes, and what they use."""
+
+import asyncio
+import contextlib
+import multiprocessing
+import os
+import resource
+import sqlite3
+import time
+import uuid
+from collections import Counter
+from collections.abc import AsyncIterator, Callable, MutableSequence, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Final, TypeVar
+
+import aiohttp
+import msgspec
+from aiohttp import web
+
+from alerts.webhook_schema import Data, read_message
+from collectors.agent.heartbeats import HeartbeatSender, HeartbeatSocket
+from collectors.agent.loop import EventLoop
+from collectors.agent.partner import PartnerCopies, PartnerSettings
+from collectors.agent.slots import SlotTable
+from detectors.witness.ledger import make_ledger
+from detectors.witness.ledger.etcd import EtcdLedger
+from detectors.witness.ledger.protocol import StoredIncident
+from detectors.witness.views import SiteStatus
+from drills.cluster.settings import free_members, make_secrets, watch_settings
+from drills.drill import processes
+from drills.drill.processes import OUTRIDER, DrillError
+from drills.large_job.node import GPUS, JOB, EmulatedNode, Surroundings
+from outrider.config.ledger import LedgerSection
+from outrider.config.security import SecuritySection, write_secret
+from outrider.config.site import read_config
+from outrider.credentials import AgentCredential
+from outrider.linux import die_with_parent
+
+_Item = TypeVar("_Item")
+
+SPARES: Final = 4
+#: Seconds between two readings of a node's GPUs, and between two repetitions of their counters.
+READING_SECONDS: Final = 10.0
+COUNTERS_SECONDS: Final = 300.0
+#: Work on all nodes is done in slices of this time, seconds.
+SLICE_SECONDS: Final = 0.01
+
+
+@dataclass(frozen=True, slots=True)
+class Usage:
+    """What was used until the time `t`: counts of the connections, and CPU seconds by process."""
+
+    t: float
+    counts: Counter[str]
+    cpu_seconds: dict[str, float]
+
+    def __sub__(self, before: "Usage") -> "Usage":
+        seconds = {
+            name: now - before.cpu_seconds.get(name, 0.0) for name, now in self.cpu_seconds.items()
+        }
+        return Usage(self.t - before.t, self.counts - before.counts, seconds)
+
+
+class LargeSite:
+    """Witnesses, ledger, deliverer, a receiver of webhooks, and the nodes of one job with spares.
+
+    Attributes:
+        webhooks: when each was received (monotonic seconds), its type and its data.
+    """
+
+    def __init__(
+        self, folder: Path, nodes: int, witnesses: int, hang_seconds: float, *, etcd: bool
+    ) -> None:
+        self.webhooks: list[tuple[float, str, Data]] = []
+        self.nodes: list[EmulatedNode] = []
+        self.folder = folder
+        self._count = nodes
+        *members, self._etcd, self._peer, self._receiver, endpoint = free_members(witnesses + 4)
+        self.members = tuple(members)
+        self._uses_etcd = etcd
+        self._names = [f"gpu-{number:05}" for number in range(nodes + SPARES)]
+        self._endpoint = (endpoint.address, endpoint.http_port)
+        self._config = read_config(self._write_config(hang_seconds))
+        self._processes: dict[str, asyncio.subprocess.Process] = {}
+        self._context = multiprocessing.get_context("spawn")
+        self._is_silent = self._context.RawArray("b", len(self._names))
+        settings = PartnerSettings(
+            address="", port=0, keys=(), slots="", folder=str(folder), bytes_per_second=0
+        )
+        (folder / "slots").mkdir()
+        self.around = Surroundings(
+            folder=folder / "spool",
+            members=self.members,
+            coordinator=self._endpoint,
+            loop=EventLoop(print),
+            table=SlotTable(folder / "slots", "", 0),
+            partner=PartnerCopies(settings, lambda _: None),
+        )
+
+    def _write_config(self, hang_seconds: float) -> Path:
+        folder = self.folder
+        make_secrets(folder, self._names[:1])
+        write_secret(folder / "secrets" / "webhook")
+        ledger = ""
+        if self._uses_etcd:
+            ledger = (
+                f'backend = "etcd"\nendpoints = ["{self._etcd.url}"]\n'
+                f'key_file = "{folder}/secrets/node-key"'
+            )
+        nodes = "".join(
+            f'[[fleet.nodes]]\nnode = "{name}"\naddress = "{_address(number)}"\ngpus = {GPUS}\n'
+            f'rack = "r{number // 8:04}"\nnics = {{mlx5_0 = "leaf-{number // 32}"}}\n'
+            for number, name in enumerate(self._names)
+        )
+        path = folder / "site.toml"
+        path.write_text(
+            f'[site]\nname = "large"\nmode = "act"\n'
+            f"[policy.jobs.{JOB}]\nhang_seconds = {hang_seconds}\n{nodes}"
+            f"{watch_settings(folder, self.members, ledger, own_credentials=True)}"
+            f'[[alerts.targets]]\nname = "all"\nurl = "{self._receiver.url}/"\n'
+            f'secret_files = ["{folder}/secrets/webhook"]\n'
+        )
+        return path
+
+    @contextlib.asynccontextmanager
+    async def running(self) -> AsyncIterator[None]:
+        """Start the services and connect the agents; end everything afterwards."""
+        _, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+        needed = len(self._names) * (2 * len(self.members) + 1) + 200
+        if hard < needed:
+            raise DrillError(f"{needed} open files are needed, {hard} allowed: use fewer witnesses")
+        resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
+        async with contextlib.AsyncExitStack() as stack:
+            stack.callback(self.around.loop.close)
+            self._stack = stack
+            runner = web.ServerRunner(web.Server(self._receive, access_log=None))
+            await runner.setup()
+            stack.push_async_callback(runner.cleanup)
+            await web.TCPSite(runner, self._receiver.address, self._receiver.http_port).start()
+            self._session = await stack.enter_async_context(aiohttp.ClientSession())
+            await self._start_services()
+            await self._start_nodes()
+            yield
+
+    async def _start(self, name: str, command: Sequence[str], **environment: str) -> None:
+        log = self.folder / f"{name}.log"
+        process = await processes.start(
+            list(command), log, cwd=self.folder, env=os.environ | environment
+        )
+        self._processes[name] = process
+        self._stack.push_async_callback(processes.end, process)
+
+    async def _start_services(self) -> None:
+        if self._uses_etcd:
+            urls = (("client", self._etcd.url), ("peer", self._peer.url))
+            await self._start(
+                "etcd",
+                [
+                    "etcd",
+                    "--data-dir=etcd",
+                    *(f"--listen-{kind}-urls={url}" for kind, url in urls),
+                    f"--advertise-client-urls={self._etcd.url}",
+                    f"--initial-advertise-peer-urls={self._peer.url}",
+                    f"--initial-cluster=default={self._peer.url}",
+                ],
+            )
+            await processes.until(self._etcd_answers, "etcd did not start")
+        config = ("--config", str(self._config.path))
+        for member in self.members:
+            await self._start(member.name, [*OUTRIDER, "witness", "--name", member.name, *config])
+        await self._start("deliverer", [*OUTRIDER, "deliver", *config])
+        await processes.until(self._is_up, "the witnesses and the deliverer did not start", 120.0)
+
+    async def _etcd_answers(self) -> bool:
+        return await self._get(f"{self._etcd.url}/health") is not None
+
+    async def _is_up(self) -> bool:
+        states = await self.statuses()
+        return len(states) == len(self.members) and all(
+            one.leader and one.deliverer for one in states
+        )
+
+    async def statuses(self) -> list[SiteStatus]:
+        """Return the status of each witness that answers."""
+        token = self._config.get(SecuritySection).operator_tokens()[0]
+        bodies = [await self._get(f"{member.url}/v1/status", token) for member in self.members]
+        return [msgspec.json.decode(body, type=SiteStatus) for body in bodies if body]
+
+    async def _get(self, url: str, token: str = "") -> bytes | None:
+        headers = {"Authorization": f"Bearer {token}"} if token else {}
+        with contextlib.suppress(aiohttp.ClientError, TimeoutError):
+            async with self._session.get(url, headers=headers) as answer:
+                return await answer.read() if answer.status == 200 else None
+        return None
+
+    async def _receive(self, request: web.BaseRequest) -> web.Response:
+        message = read_message(await request.text())
+        self.webhooks.append((time.monotonic(), message.type, message.data))
+        return web.Response()
+
+    async def _start_nodes(self) -> None:
+        security = self._config.get(SecuritySection)
+        senders = []
+        for number, name in enumerate(self._names):
+            own = security.issue(name)
+            boot = str(uuid.uuid5(uuid.NAMESPACE_DNS, name))
+            senders.append(
+                (name, boot, AgentCredential(own.token, (own.heartbeat_key,), own.generation))
+            )
+            self.nodes.append(
+                EmulatedNode(number, (name, _address(number), boot, own.token), self.around)
+            )
+        addresses = [(member.address, member.heartbeat_port) for member in self.members]
+        arguments = (os.getpid(), senders, addresses, self._is_silent)
+        heartbeats = self._context.Process(target=_send_heartbeats, args=arguments, daemon=True)
+        heartbeats.start()
+        self._stack.callback(heartbeats.join)
+        self._stack.callback(heartbeats.kill)
+        connections = [one for node in self.nodes for one in node.agent_connections]
+        for connection in (*connections, *(node.launcher for node in self.nodes)):
+            self._stack.callback(connection.close)
+        await spread(connections, len(connections) / 1500, lambda one: one.open())
+        await processes.until(
+            lambda: all(one.is_open for one in connections), "no agents connected"
+        )
+        for seconds, work in (
+            (1.0, EmulatedNode.every_second),
+            (READING_SECONDS, EmulatedNode.read_gpus),
+            (COUNTERS_SECONDS, EmulatedNode.repeat_counters),
+        ):
+            self._stack.callback(asyncio.create_task(self._repeat(seconds, work)).cancel)
+
+    async def _repeat(self, seconds: float, work: Callable[[EmulatedNode], None]) -> None:
+        while True:
+            await spread(self.nodes, seconds, work)
+
+    async def start_coordinator(self) -> None:
+        """Start `outrider run` on the first node, under the usual limit of open files."""
+        first = self.nodes[0]
+        path = self.folder / "agent.sock"
+        server = await asyncio.start_unix_server(first.serve_launcher, path, limit=1 << 22)
+        self._stack.callback(server.close)
+        options = (
+            f"run --nnodes {len(self.nodes)} --spares {SPARES} --nproc-per-node {GPUS}"
+            f" --rdzv-endpoint {self._endpoint[0]}:{self._endpoint[1]} --preload none"
+            " --node-rank 0 --no-python sleep 86400"
+        )
+        await self._start(
+            "coordinator",
+            ["sh", "-c", 'ulimit -Sn 1024 && exec "$@"', "sh", *OUTRIDER, *options.split()],
+            OUTRIDER_JOB=JOB,
+            OUTRIDER_AGENT=str(path),
+        )
+        self.nodes[1].launcher.open()
+        await processes.until(lambda: self.nodes[1].launcher.is_open, "no coordinator listened")
+
+    def cut_power(self, node: EmulatedNode) -> None:
+        """Let a node fall silent."""
+        self._is_silent[self.nodes.index(node)] = 1
+        node.lose_power()
+
+    # --- what is used ---
+
+    def usage(self) -> Usage:
+        """Return what was used until now."""
+        seconds = {"emulation": time.process_time()}
+        for name, process in self._processes.items():
+            fields = Path(f"/proc/{process.pid}/stat").read_text().rpartition(")")[2].split()
+            seconds[name] = (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
+        return Usage(time.monotonic(), self.around.counts.copy(), seconds)
+
+    def peak_bytes(self, name: str) -> int:
+        """Return the most memory that a process has had."""
+        status = Path(f"/proc/{self._processes[name].pid}/status").read_text()
+        return int(status.partition("VmHWM:")[2].split()[0]) << 10
+
+    def journal_bytes(self) -> int:
+        """Return the size of the first witness's journal of signals."""
+        files = (self.folder / "witness" / self.members[0].name).glob("signals.*")
+        return sum(path.stat().st_size for path in files)
+
+    async def read_ledger(self) -> tuple[int, list[StoredIncident]]:
+        """Return the bytes that the ledger's tables use (with etcd: a replica's), and incidents."""
+        section = self._config.get(LedgerSection)
+        ledger = make_ledger(section)
+        await ledger.open()
+        try:
+            if isinstance(ledger, EtcdLedger):
+                return _used_bytes(ledger.replica), await ledger.incidents()
+            with contextlib.closing(sqlite3.connect(section.path)) as database:
+                return _used_bytes(database), await ledger.incidents()
+        finally:
+            await ledger.close()
+
+
+def _used_bytes(database: sqlite3.Connection) -> int:
+    names = ("page_size", "page_count", "freelist_count")
+    size, pages, free = (int(database.execute(f"PRAGMA {one}").fetchone()[0]) for one in names)
+    return size * (pages - free)
+
+
+def _address(number: int) -> str:
+    return f"127.1.{number // 250}.{number % 250 + 1}"
+
+
+async def spread(items: Sequence[_Item], seconds: float, work: Callable[[_Item], None]) -> None:
+    """Do something with each item, evenly over a time."""
+    began = time.monotonic()
+    slices = max(1, min(len(items), int(seconds / SLICE_SECONDS)))
+    for index in range(slices):
+        for item in items[index::slices]:
+            work(item)
+        await asyncio.sleep(max(0.0, began + (index + 1) * seconds / slices - time.monotonic()))
+
+
+def _send_heartbeats(
+    parent: int,
+    nodes: list[tuple[str, str, AgentCredential]],
+    addresses: list[tuple[str, int]],
+    is_silent: MutableSequence[int],
+) -> None:
+    """Send all nodes' heartbeats from a process of its own: a busy emulation is not silence."""
+    die_with_parent(parent)
+    port = HeartbeatSocket("127.0.0.1", 0)
+    senders = [
+        HeartbeatSender(port, addresses, credential, (name, boot, 1), float, time.monotonic)
+        for name, boot, credential in nodes
+    ]
+    slices = min(len(senders), 200)
+    due = time.monotonic()
+    while True:
+        for index in range(slices):
+            for number in range(index, len(senders), slices):
+                if not is_silent[number]:
+                    senders[number].send()
+            due = max(due + 1 / slices, time.monotonic() - 1.0)
+            time.sleep(max(0.0, due - time.monotonic()))

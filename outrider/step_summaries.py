@@ -1,0 +1,136 @@
+"""One signal for the steps that the ranks of a node finish together, and what counts as routine.
+
+A summary loses nothing: `expand` returns each rank's `step` signal with all its values. Agents send
+summaries, and journals store them; rules get the single signals.
+"""
+
+import math
+from collections.abc import Hashable, Iterable, Iterator
+from typing import Annotated, Any, Final
+
+import msgspec
+
+from outrider.signals import Signal
+
+#: Kind of a summary. Its `data` is a `_Columns`, and may have `observed_s` for all its ranks.
+STEPS: Final = "steps"
+RANKS_MAX: Final = 64
+#: Signals that were made within this time share the time of the first, seconds.
+TOGETHER_SECONDS: Final = 0.01
+#: Kinds that come all the time, and that the next one of the same rank or GPU outdates.
+ROUTINE_KINDS: Final = frozenset({"step", STEPS, "gpu_state"})
+
+
+class _Columns(msgspec.Struct, gc=False):
+    """Keys of the ranks' `data`: those that are the `same` for all, and the values of `each`."""
+
+    ranks: Annotated[list[int], msgspec.Meta(min_length=1, max_length=RANKS_MAX)]
+    same: Annotated[dict[str, Any], msgspec.Meta(max_length=64)]
+    each: Annotated[dict[str, list[Any]], msgspec.Meta(max_length=64)]
+
+    def __post_init__(self) -> None:
+        if any(len(values) != len(self.ranks) for values in self.each.values()):
+            raise ValueError("a summary of steps needs one value for each rank")
+
+
+def is_routine(signal: Signal) -> bool:
+    """Return whether a signal may wait, or give way to a newer one. A loss of NaN may not."""
+    if signal.kind != "step":
+        return signal.kind in ROUTINE_KINDS
+    data = signal.data
+    return _is_finite(data.get("loss", 0.0)) and _is_finite(data.get("grad_norm", 0.0))
+
+
+def _is_finite(figure: object) -> bool:
+    return type(figure) is int or (type(figure) is float and math.isfinite(figure))
+
+
+def topics(signal: Signal) -> list[Hashable]:
+    """Return the ranks or the GPU of a routine signal, as keys that its successors have too."""
+    if signal.kind == "gpu_state":
+        return [(signal.source, signal.gpu, signal.uuid, signal.pci)]
+    ranks = signal.data["ranks"] if signal.kind == STEPS else [signal.rank]
+    return [(signal.source, signal.job, rank) for rank in ranks]
+
+
+def summarize(steps: Iterable[Signal]) -> Iterator[Signal]:
+    """Yield routine `step` signals in their order, those that belong together as one summary."""
+    run: list[Signal] = []
+    for step in steps:
+        if run and (len(run) == RANKS_MAX or not _belongs_to(run[0], step)):
+            yield _summary(run)
+            run = []
+        run.append(step)
+    if run:
+        yield _summary(run)
+
+
+def _belongs_to(first: Signal, step: Signal) -> bool:
+    return (
+        step.value == first.value
+        and step.node == first.node
+        and step.job == first.job
+        and step.source == first.source
+        and 0 <= step.t - first.t <= TOGETHER_SECONDS
+        and step.data.keys() == first.data.keys()
+        and _is_plain(step)
+        and _is_plain(first)
+    )
+
+
+def _is_plain(step: Signal) -> bool:
+    return step.rank is not None and step.text is None and step.gpu is None
+
+
+def _summary(run: list[Signal]) -> Signal:
+    first = run[0]
+    if len(run) == 1:
+        return first
+    same = {}
+    each = {}
+    for key, value in first.data.items():
+        values = [step.data[key] for step in run]
+        if values.count(value) == len(run):
+            same[key] = value
+        else:
+            each[key] = values
+    return Signal(
+        t=first.t,
+        kind=STEPS,
+        node=first.node,
+        job=first.job,
+        source=first.source,
+        value=first.value,
+        data={"ranks": [step.rank for step in run], "same": same, "each": each},
+    )
+
+
+def check(summary: Signal) -> None:
+    """Raise msgspec.ValidationError unless a summary can be expanded."""
+    msgspec.convert(summary.data, _Columns)
+
+
+def expand(summary: Signal) -> list[Signal]:
+    """Return the `step` signals of a summary that has passed `check`."""
+    data = summary.data
+    same = data["same"]
+    if "observed_s" in data:
+        same = {**same, "observed_s": data["observed_s"]}
+    keys = tuple(data["each"])
+    steps = []
+    for rank, *values in zip(data["ranks"], *data["each"].values(), strict=True):
+        own = dict(zip(keys, values, strict=True))
+        own.update(same)
+        steps.append(
+            Signal(
+                t=summary.t,
+                kind="step",
+                node=summary.node,
+                job=summary.job,
+                rank=rank,
+                source=summary.source,
+                value=summary.value,
+                data=own,
+            )
+        )
+    return steps

@@ -1,0 +1,125 @@
+"""What an agent leaves out: readings that say nothing, and outdated steps of a backlog."""
+
+import math
+
+import msgspec
+import pytest
+
+from collectors.agent import outgoing, transport
+from collectors.agent.outgoing import OutgoingSignals
+from collectors.agent.spool import Spool
+from outrider.signals import Signal
+
+
+class Node:
+    """Eight GPUs that are read every ten seconds, and their ranks with a step every six."""
+
+    def __init__(self, reads_summaries=True):
+        self.sent = []
+        self.out = OutgoingSignals(self.sent.append, lambda: reads_summaries, 0.85)
+        self.now = 1000
+        self.trains = True
+        self.all, self.last = {"util": 99}, {}
+
+    def step(self, rank, **figures):
+        data = {"step_s": 6.0, "age_s": 0.1, "loss": 2.0 + rank} | figures
+        fields = {"job": "j", "rank": rank, "value": self.now // 6, "source": "page", "data": data}
+        self.out.add(Signal(t=self.now, kind="step", **fields))
+
+    def run(self, seconds):
+        """Return the times of the readings of one GPU that were sent."""
+        self.sent.clear()
+        for _ in range(seconds):
+            self.now += 1
+            for gpu in range(8):
+                if self.trains and self.now % 6 == 0:
+                    self.step(gpu)
+                if self.now % 10 == 5:
+                    data = {"sm_mhz": 1980, "throttle": ["sw_power_cap"]} | self.all
+                    data |= self.last if gpu == 7 else {}
+                    self.out.add(Signal(t=self.now, kind="gpu_state", gpu=gpu, data=data))
+            self.out.flush(self.now)
+        return [one.t for one in self.sent if one.gpu == 0]
+
+
+@pytest.mark.parametrize(("reads_summaries", "signals"), [(True, 100), (False, 800)])
+def test_a_healthy_node_sends_its_steps_and_a_reading_a_minute(reads_summaries, signals):
+    node = Node(reads_summaries)
+    assert len(node.run(600)) == 10
+    assert sum(one.kind != "gpu_state" for one in node.sent) == signals
+
+
+@pytest.mark.parametrize(
+    "sign", [{"sm_mhz": 1700}, {"throttle": ["hw_thermal"]}, {"recovery_action": 1}]
+)
+def test_every_reading_with_a_sign_of_trouble_is_sent_and_its_end(sign):
+    node = Node()
+    node.run(100)
+    node.last = sign
+    assert len(node.run(100)) == 10
+    node.last = {}
+    assert len(node.run(30)) == 3
+
+
+@pytest.mark.parametrize("seconds", range(100, 130, 3))
+def test_every_reading_after_the_last_step_is_sent(seconds):
+    node = Node()
+    node.run(seconds)
+    before = [one.t for one in node.sent if one.gpu == 0]
+    last_step = node.now // 6 * 6
+    node.trains = False
+    node.all = {"util": 0}
+    sent = [t for t in before + node.run(60) if t > last_step]
+    assert sent == [t for t in range(last_step + 1, node.now + 1) if t % 10 == 5]
+
+
+def test_a_node_that_has_long_been_idle_sends_a_reading_a_minute():
+    node = Node()
+    node.run(60)
+    node.trains, node.all = False, {"util": 0}
+    node.run(int(outgoing.IDLE_SECONDS))
+    assert len(node.run(600)) == 10
+
+
+def test_a_bad_loss_and_an_exit_follow_the_steps_before_them():
+    node = Node()
+    node.step(0)
+    node.step(1)
+    node.step(2, loss=math.nan)
+    node.step(3)
+    node.out.add(Signal(t=node.now, kind="process_exit"))
+    assert [one.kind for one in node.sent] == ["steps", "step", "step", "process_exit"]
+
+
+@pytest.mark.parametrize("on_disk", [False, True])
+def test_a_fault_does_not_wait_behind_a_backlog_of_steps(tmp_path, on_disk):
+    def make():
+        return Spool(tmp_path, ("w1",), node="n1", boot="b", start=1, bytes_max=1 << 24)
+
+    spool = make()
+    for step in range(1000):
+        for rank in range(2):
+            loss = math.nan if (step, rank) == (7, 1) else 2.0
+            spool.add(
+                Signal(t=0.0, kind="step", job="j", rank=rank, value=step, data={"loss": loss})
+            )
+    spool.add(Signal(t=0.0, kind="xid", value=79))
+    if on_disk:
+        spool.start()
+        spool.close()
+        spool = make()
+    for _ in range(2):  # what is sent again is counted once
+        batch = spool.next_batch("w1", count_max=500, bytes_max=1 << 20, wait_seconds=0.0)
+    values = [msgspec.msgpack.decode(one.body, type=Signal).value for one in batch]
+    assert values == [7, 999, 999, 79]
+    assert spool.shed == 2001 - len(values)
+
+
+def test_a_witness_that_answers_too_late_gets_more_time_until_it_is_quick_again():
+    extra, allowed = 0.0, []
+    for _ in range(4):
+        extra = transport.extra_patience(extra, transport.REPLY_SECONDS + extra)
+        allowed.append(transport.REPLY_SECONDS + extra)
+    assert allowed == [10.0, 20.0, 20.0, 20.0]
+    assert transport.extra_patience(extra, 8.0) == extra
+    assert transport.extra_patience(extra, 0.01) == 0.0

@@ -1,0 +1,39 @@
+"""What a start and a recovery cost grows with the job, not with its square. Counts, never times."""
+
+import pytest
+
+from drills.large_job.scenario import LargeJob
+from drills.large_job.site import LargeSite
+
+pytestmark = pytest.mark.real
+
+#: Figure -> the most that it may be for each node. One list of all ranks or nodes for each node
+#: would be several times as much with 150 nodes. Both sizes are compared with these bounds, not
+#: with each other: on a slow machine, a count may be lower because a deadline has passed.
+BOUNDS = {
+    "start_descriptions": 4,
+    "start_description_bytes": 3_000,
+    "restart_descriptions": 4,
+    "restart_description_bytes": 3_000,
+    "restart_coordinator_bytes": 5_000,
+    "snapshot_order_bytes": 1_000,
+    "ledger_bytes_an_incident": 2_000,
+}
+#: The ledger grows by pages, also for an incident of a small job.
+LEDGER_BYTES_FIXED = 100_000
+
+
+@pytest.mark.parametrize("nodes", [15, 150])
+async def test_the_cost_for_each_node_does_not_grow_with_the_job(tmp_path, nodes):
+    site = LargeSite(tmp_path, nodes, 1, 600.0, etcd=False)
+    async with site.running():
+        job = LargeJob(site, 0.5)
+        async with job.running():
+            await job.start()
+            await job.xid()
+            assert await job.finish() == []
+    figures = job.figures
+    assert figures["restart_descriptions"] >= 2 * nodes and figures["ledger_bytes_an_incident"] > 0
+    figures["ledger_bytes_an_incident"] -= LEDGER_BYTES_FIXED
+    over = {name: figures[name] for name, most in BOUNDS.items() if figures[name] > most * nodes}
+    assert over == {}

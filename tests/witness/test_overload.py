@@ -1,0 +1,71 @@
+"""A witness with too many steps sheds some and says so; faults and progress never wait."""
+
+import math
+
+from detectors.witness.routine_queue import WARNING_SECONDS, RoutineQueue
+from outrider.signals import Signal
+
+NODES = [f"n{number}" for number in range(100)]
+
+
+class Busy:
+    """A queue whose signals take 10 ms each."""
+
+    def __init__(self, clock):
+        self.clock, self.judged = clock, []
+        self.queue = RoutineQueue(self._judge, clock.monotonic)
+
+    def _judge(self, _sender, signal):
+        self.clock.advance(0.01)
+        self.judged.append(signal)
+
+    def send(self, node, kind, value, **data):
+        now = self.clock.monotonic()
+        self.queue.add(node, Signal(t=now, kind=kind, node=node, job="j", value=value, data=data))
+
+    def steps(self, *numbers):
+        for step in numbers:
+            for node in NODES:
+                self.send(node, "step", step)
+
+    def work_off(self):
+        while self.queue:
+            self.clock.advance(0.1)
+            self.queue.advance()
+
+
+def test_a_burst_waits_and_nothing_is_lost(clock):
+    busy = Busy(clock)
+    busy.steps(1)
+    assert len(busy.judged) < 30
+    busy.work_off()
+    assert [one.node for one in busy.judged] == NODES
+    assert busy.judged[-1].data["observed_s"] < busy.judged[-1].t - 1, "its age is kept"
+    assert (busy.queue.shed, busy.queue.warnings()) == (0, [])
+
+
+def test_under_overload_each_step_of_the_job_and_the_newest_of_each_rank_are_judged(clock):
+    busy = Busy(clock)
+    busy.steps(*range(50))
+    assert {one.value for one in busy.judged} == set(range(50))
+    assert len(busy.queue) <= len(NODES)
+    busy.work_off()
+    assert {one.node: one.value for one in busy.judged} == dict.fromkeys(NODES, 49)
+    assert 0 < busy.queue.shed == 50 * len(NODES) - len(busy.judged)
+    assert f"{busy.queue.shed} steps" in busy.queue.warnings()[0]
+    clock.advance(WARNING_SECONDS)
+    assert busy.queue.warnings() == []
+
+
+def test_a_fault_waits_only_for_what_its_own_node_said_before(clock):
+    busy = Busy(clock)
+    busy.steps(1, 2)
+    busy.judged.clear()
+    busy.send("n90", "xid", 79)
+    busy.send("n91", "step", 2, loss=math.nan)
+    assert [(one.node, one.value) for one in busy.judged] == [
+        ("n90", 2),
+        ("n90", 79),
+        ("n91", 2),
+        ("n91", 2),
+    ]
