@@ -31,6 +31,13 @@ OWNERS_MAX: Final = 5
 #: Longest name of an object: a DNS subdomain (RFC 1123).
 NAME_MAX: Final = 253
 MAP_PREFIX: Final = "outrider-ranks-"
+JOB: Final = ("batch", "Job")
+JOBSET: Final = ("jobset.x-k8s.io", "JobSet")
+TRAIN_JOB: Final = ("trainer.kubeflow.org", "TrainJob")
+PYTORCH_JOB: Final = ("kubeflow.org", "PyTorchJob")
+VOLCANO_JOB: Final = ("batch.volcano.sh", "Job")
+#: Group and kind of the jobs that are supported.
+KINDS: Final = (JOB, JOBSET, TRAIN_JOB, PYTORCH_JOB, VOLCANO_JOB)
 
 
 def read_number(annotations: dict[str, str], key: str, default: int) -> int:
@@ -116,6 +123,14 @@ class Owners:
                 item = await self._api.get(path)
             except Missing:
                 break  # the topmost owner that still exists carries the annotations
+            except SchedulerError as error:
+                if error.code != "unauthorised" or (group, reference["kind"]) in KINDS:
+                    raise
+                reason = (
+                    f"jobs of the kind {reference['kind']} are not supported, and Outrider may not"
+                    f" read them: {error.reason}"
+                )
+                raise SchedulerError(reason, "not_supported", again=False) from None
             owners.append(Owner(group, version, reference["kind"], path, item))
         return owners
 

@@ -1,7 +1,8 @@
-"""Kubernetes: cordon and taint nodes, evict a job's pods so that they restart elsewhere.
+"""Kubernetes: cordon and taint nodes, end a job's pods so that they restart elsewhere.
 
 Works with plain Jobs, JobSet, Kubeflow Trainer (TrainJob, PyTorchJob) and Volcano; kinds are found
-by API discovery. Jobs admitted by Kueue are restarted through their Workload (`kueue.py`).
+by API discovery. Jobs admitted by Kueue are restarted through their Workload (`kueue.py`). Others
+are suspended and resumed as a rule, which they do not count as a failure (`kube_owners.py`).
 
 Rank and slot are the pod's completion index, which the job's controller keeps. The job's topmost
 owner carries fence and attempt as annotations; they are written at the version that was read, as
@@ -10,7 +11,6 @@ after a crash leaves the next attempt's pods alone. Nodes are cordoned before an
 otherwise the controller could place its replacement there again.
 """
 
-import asyncio
 import re
 from collections.abc import Callable
 from dataclasses import dataclass, replace
@@ -33,13 +33,17 @@ from alerts.schedulers.kube_objects import (
     ATTEMPT,
     FENCE,
     INCIDENT,
+    JOBSET,
     REASON,
+    VOLCANO_JOB,
     Owner,
     Owners,
     map_data,
     read_number,
     write_map,
 )
+from alerts.schedulers.kube_owners import way_to_restart, why_ended
+from alerts.schedulers.kube_pods import SUSPENDED, JobPods
 from alerts.schedulers.kueue import Kueue, workload_state
 from alerts.schedulers.ranks import nodes_before
 from alerts.webhook_schema import Data
@@ -58,19 +62,20 @@ STAGE: Final = "outrider.dev/stage"
 CONDITION: Final = "OutriderHealthy"
 #: Marks a node that was cordoned before Outrider's order: a release keeps it cordoned.
 CORDONED: Final = "outrider.dev/cordoned-before"
-#: How long pods may take to end, seconds; then the call fails and the next attempt continues.
-POD_END_SECONDS: Final = 60.0
+#: How many pods the attempt had that is being ended.
+PODS: Final = "outrider.dev/pods"
 #: Value of a label. Source: Kubernetes, "Labels and Selectors", syntax and character set.
 LABEL_VALUE: Final = re.compile(r"[A-Za-z0-9]([A-Za-z0-9_.-]{0,61}[A-Za-z0-9])?")
-VOLCANO_JOB: Final = ("batch.volcano.sh", "Job")
+_UID: Final = re.compile(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}")
 
 
 @dataclass(frozen=True, slots=True)
 class EndingAttempt:
-    """The attempt to end, and the creation time of its newest pod."""
+    """The attempt to end, the creation time of its newest pod, and the number of its pods."""
 
     attempt: int
     up_to: str
+    pods: int
 
 
 class KubernetesScheduler:
@@ -82,6 +87,7 @@ class KubernetesScheduler:
         self._api = KubeApi(target)
         self._owners = Owners(self._api)
         self._kueue = Kueue(self._api, self._owners, target.job_label)
+        self._job_pods = JobPods(self._api, self._owners, target.job_label)
 
     async def open(self) -> None:
         await self._api.open()
@@ -151,9 +157,21 @@ class KubernetesScheduler:
         if order.launch and launches and not launches & {None, order.launch}:
             return Done(status="job_over", note=f"{job} was submitted again since")
         without_pods = [name for name in self._target.namespaces if name not in labelled]
-        owner, workload = await self._find_owner(job, pods, without_pods)
+        found = await self._find_owners(order, pods, without_pods)
+        if isinstance(found, Done):
+            return found
+        chain, workload = found
+        owner = chain[-1]
+        if (ended := why_ended(owner.body)) is not None:
+            return _ended(owner, *ended)
+        is_begun = read_number(owner.annotations, FENCE, -1) >= order.fence
+        way = self._way(chain, workload, is_begun=is_begun)
         ending = await self._mark_ending(owner, order, pods)
         if isinstance(ending, Done):
+            if ending.status == "already":  # the deliverer may have ended while it watched
+                await self._watch_start(
+                    owner, workload, job, read_number(owner.annotations, PODS, 1)
+                )
             return ending
         lost = {item.from_ for item in order.replace}
         await self._cordon(order, lost - {item.to for item in order.replace})
@@ -162,14 +180,22 @@ class KubernetesScheduler:
             await write_map(self._api, owner, job, data)
         old = [pod for pod in pods if pod["metadata"]["creationTimestamp"] <= ending.up_to]
         placement = "its pods restart on other nodes"
-        if workload is not None and self._target.kueue == "requeue":
-            placement = await self._requeue(workload, order, old, lost)
-        elif owner.group_kind == VOLCANO_JOB:
+        left_to = None
+        if workload is not None and way == "requeue":
+            left_to = await self._requeue(workload, order, old, lost)
+            placement = left_to or "Kueue places it again"
+        elif way == "volcano":
             await self._restart_volcano(owner, order)
+            await self._job_pods.end_lost(old, lost, job)
+        elif way == "suspend":
+            left_to = await self._suspend_and_resume(owner, order, old, lost)
+            placement = left_to or placement
         else:
-            await self._end_pods(old, lost)
-            await self._wait_ended(old)
+            await self._job_pods.end(old, lost)
+            await self._job_pods.wait_ended(old)
         await self._mark_ended(owner, order)
+        if not left_to and (late := await self._watch_start(owner, workload, job, ending.pods)):
+            placement += f"; {late}"
         return Done(
             status="done",
             note=f"{owner.kind} {owner.name}: attempt {ending.attempt} ended, {placement}",
@@ -249,10 +275,8 @@ class KubernetesScheduler:
             reason = f"{job!r} is not a valid label value, so no pod can have it"
             raise SchedulerError(reason, "no_such_job", again=False)
         pods: dict[str, list[JsonObject]] = {}
-        selector = f"{self._target.job_label}={job}"
         for namespace in self._target.namespaces:
-            path = f"/api/v1/namespaces/{namespace}/pods"
-            found, _ = await self._api.list(path, labelSelector=selector)
+            found = await self._job_pods.list_all(namespace, job)
             if any(map(_is_live, found)):
                 pods[namespace] = found
         return pods
@@ -301,16 +325,17 @@ class KubernetesScheduler:
             return False  # another team's objects must not fail the order
         return ended >= (order.attempt or 1)
 
-    async def _find_owner(
-        self, job: str, pods: list[JsonObject], without_pods: list[str]
-    ) -> tuple[Owner, Owner | None]:
-        """Return the topmost owner of the job, and its Workload if Kueue manages the job."""
+    async def _find_owners(
+        self, order: Data, pods: list[JsonObject], without_pods: list[str]
+    ) -> tuple[list[Owner], Owner | None] | Done:
+        """Return the job's owners, nearest first, and its Workload if Kueue manages the job."""
+        job = order_job(order)
         if pods:
             chain = await self._owners.chain(pods[0])
             if not chain:
                 reason = f"the pods of {job} have no owner that would start them again"
                 raise SchedulerError(reason, "not_supported", again=False)
-            return chain[-1], await self._kueue.find_by_owner(chain)
+            return chain, await self._kueue.find_by_owner(chain)
         found = [await self._kueue.find_by_job(name, job) for name in without_pods]
         workloads = [one for one in found if one is not None]
         workloads = [one for one in workloads if workload_state(one.body).held] or workloads
@@ -318,10 +343,68 @@ class KubernetesScheduler:
             raise _ambiguous(job, [one.namespace for one in workloads])
         workload = next(iter(workloads), None)
         chain = await self._owners.chain(workload.body) if workload is not None else []
-        if not chain:
-            reason = f"no pod has the label {self._target.job_label}={job} where the job ran"
-            raise SchedulerError(reason, "no_such_job", again=True)
-        return chain[-1], workload
+        return (chain, workload) if chain else await self._find_without_pods(order, without_pods)
+
+    async def _find_without_pods(
+        self, order: Data, namespaces: list[str]
+    ) -> tuple[list[Owner], None] | Done:
+        """Find a job that an order before has suspended, or that has ended."""
+        job = order_job(order)
+        found = [
+            one for name in namespaces if (one := await self._job_pods.find_suspended(name, job))
+        ]
+        if len(found) > 1:
+            raise _ambiguous(job, [one.namespace for one in found])
+        if found:
+            return found, None
+        placed = set(nodes_before(order))
+        for namespace in namespaces:
+            pods = await self._job_pods.list_all(namespace, job)
+            pod = next((one for one in pods if one["spec"].get("nodeName") in placed), None)
+            chain = await self._owners.chain(pod) if pod else []
+            if chain and why_ended(chain[-1].body) is not None:
+                return chain, None
+        if order.launch and _UID.fullmatch(order.launch):
+            jobsets = [
+                one
+                for namespace in self._target.namespaces
+                for one in await self._job_pods.list_owners(JOBSET, namespace)
+            ]
+            same = [one for one in jobsets if one.uid == order.launch]
+            if not same and await self._owners.preferred(JOBSET[0]):
+                return Done(status="job_over", note=f"the JobSet of {job} was deleted")
+            if same and why_ended(same[0].body) is not None:
+                return same, None
+        reason = f"no pod has the label {self._target.job_label}={job} where the job ran"
+        raise SchedulerError(reason, "no_such_job", again=True)
+
+    def _way(self, chain: list[Owner], workload: Owner | None, *, is_begun: bool) -> str:
+        """Return how the job's pods are ended: `requeue`, or as `way_to_restart` does."""
+        if workload is not None and self._target.kueue == "requeue":
+            return "requeue"
+        if SUSPENDED in (chain[-1].body["metadata"].get("labels") or {}):
+            return "suspend"
+        if is_begun and chain[-1].group_kind == VOLCANO_JOB:
+            return "volcano"  # its count of restarts may include this one
+        way = way_to_restart(chain, keeps_quota=workload is not None)
+        # Kueue resumes a job that it has admitted, so that one is suspended through its Workload.
+        return "requeue" if workload is not None and way == "suspend" else way
+
+    async def _watch_start(self, owner: Owner, workload: Owner | None, job: str, pods: int) -> str:
+        seconds = self._target.start_seconds
+        if not seconds:
+            return ""
+        return await self._job_pods.watch_start(owner, workload, job, pods, seconds)
+
+    async def _suspend_and_resume(
+        self, owner: Owner, order: Data, old: list[JsonObject], lost: set[str]
+    ) -> str | None:
+        """Let the job's controller end the pods and make new ones. Return why it does not."""
+        job = order_job(order)
+        is_ours = await self._job_pods.suspend(owner, job)
+        await self._job_pods.end_lost(old, lost, job)
+        await self._job_pods.resume(owner, lambda current: _has_later_order(current, order))
+        return None if is_ours else "it stays suspended, as it was before"
 
     async def _mark_ending(
         self, owner: Owner, order: Data, pods: list[JsonObject]
@@ -339,6 +422,8 @@ class KubernetesScheduler:
             annotations = current["metadata"].get("annotations") or {}
             fence = read_number(annotations, FENCE, -1)
             attempt = read_number(annotations, ATTEMPT, 0)
+            is_under_way = annotations.get(STAGE) == "ending"
+            count = max(len(pods), read_number(annotations, PODS, 0) if is_under_way else 0)
             if fence > order.fence:
                 note = f"an order with fence {fence} came before"
                 result[:] = [Done(status="old_fence", note=note)]
@@ -348,20 +433,22 @@ class KubernetesScheduler:
                     note = f"this order has ended attempt {attempt} already"
                     result[:] = [Done(status="already", note=note)]
                 else:
-                    result[:] = [EndingAttempt(attempt, annotations.get(UP_TO, newest))]
+                    result[:] = [EndingAttempt(attempt, annotations.get(UP_TO, newest), count)]
                 return None
             is_old = order.attempt is not None and order.attempt <= attempt
-            if is_old and not still_needed(order, nodes, exact=False):
+            is_left = SUSPENDED in (current["metadata"].get("labels") or {})
+            if is_old and not is_left and not still_needed(order, nodes, exact=False):
                 note = f"attempt {attempt} was ended before"
                 result[:] = [Done(status="old_attempt", note=note)]
                 return None
-            ending = EndingAttempt(max(order.attempt or 0, attempt + 1), newest)
+            ending = EndingAttempt(max(order.attempt or 0, attempt + 1), newest, count)
             result[:] = [ending]
             marks = {
                 FENCE: str(order.fence),
                 INCIDENT: str(order.incident),
                 STAGE: "ending",
                 UP_TO: newest,
+                PODS: str(count),
                 ATTEMPT: str(ending.attempt),
             }
             return {"metadata": {"annotations": marks}}
@@ -373,7 +460,7 @@ class KubernetesScheduler:
         """Write that the order is carried out, unless the stage is a later order's by now."""
 
         def make_patch(current: JsonObject) -> JsonObject | None:
-            if read_number(current["metadata"].get("annotations") or {}, FENCE, -1) > order.fence:
+            if _has_later_order(current, order):
                 return None
             return {"metadata": {"annotations": {STAGE: "ended"}}}
 
@@ -381,20 +468,17 @@ class KubernetesScheduler:
 
     async def _requeue(
         self, workload: Owner, order: Data, old: list[JsonObject], lost: set[str]
-    ) -> str:
-        """Let Kueue end the pods and place the job again. Return what happens to the job.
+    ) -> str | None:
+        """Let Kueue end the pods and place the job again. Return why it does not.
 
         The Workload is inactive until the pods are deleted and its quota is free.
         """
         if (reason := await self._kueue.deactivate(workload, order.fence)) is not None:
             return reason
-        # Kueue suspends the job and its controller ends the pods. Pods on lost nodes cannot
-        # confirm their end, so they are deleted here.
-        await self._end_pods([pod for pod in old if pod["spec"].get("nodeName") in lost], lost)
-        await self._wait_ended(old)
+        await self._job_pods.end_lost(old, lost, order_job(order))
         await self._kueue.wait_quota_free(workload)
         await self._kueue.activate(workload)
-        return "Kueue places it again"
+        return None
 
     async def _restart_volcano(self, owner: Owner, order: Data) -> None:
         """Order Volcano to restart all pods of a job.
@@ -419,46 +503,6 @@ class KubernetesScheduler:
         except Conflict:
             return
 
-    async def _end_pods(self, pods: list[JsonObject], lost: set[str]) -> None:
-        """End every pod that can be ended, then raise the first error."""
-        ends = (self._end_pod(pod, pod["spec"].get("nodeName") in lost) for pod in pods)
-        for error in await asyncio.gather(*ends, return_exceptions=True):
-            if isinstance(error, BaseException):
-                raise error
-
-    async def _end_pod(self, pod: JsonObject, lost: bool) -> None:
-        """Evict a pod, which counts as a disruption and not as a failure of the program.
-
-        A pod on a lost node is deleted without grace, as nothing there can confirm its end.
-        """
-        meta = pod["metadata"]
-        path = f"/api/v1/namespaces/{meta['namespace']}/pods/{meta['name']}"
-        try:
-            if lost:
-                await self._api.delete(path, meta["uid"], 0)
-            else:
-                eviction = {
-                    "apiVersion": "policy/v1",
-                    "kind": "Eviction",
-                    "metadata": {"name": meta["name"], "namespace": meta["namespace"]},
-                    "deleteOptions": {"preconditions": {"uid": meta["uid"]}},
-                }
-                await self._api.create(f"{path}/eviction", eviction)
-        except (Missing, Conflict):
-            return  # it has ended already, or a new pod has its name
-
-    async def _wait_ended(self, pods: list[JsonObject]) -> None:
-        """Wait until the pods are deleted."""
-        for namespace in {pod["metadata"]["namespace"] for pod in pods}:
-            uids = {
-                pod["metadata"]["uid"] for pod in pods if pod["metadata"]["namespace"] == namespace
-            }
-            path = f"/api/v1/namespaces/{namespace}/pods"
-            left = await self._api.wait_deleted(path, uids, POD_END_SECONDS)
-            if left:
-                reason = f"{len(left)} pods did not end within {POD_END_SECONDS:g} s"
-                raise SchedulerError(reason, "busy", again=True)
-
 
 def _node_state(node: JsonObject) -> NodeState:
     annotations = node["metadata"].get("annotations") or {}
@@ -472,6 +516,18 @@ def _node_state(node: JsonObject) -> NodeState:
         ours=FENCE in annotations,
         reason=str(annotations.get(REASON, "")),
     )
+
+
+def _has_later_order(owner: JsonObject, order: Data) -> bool:
+    return read_number(owner["metadata"].get("annotations") or {}, FENCE, -1) > order.fence
+
+
+def _ended(owner: Owner, has_failed: bool, words: str) -> Done:
+    """Return the result for a job that its controller has ended. Raises if it has failed."""
+    if has_failed:
+        reason = f"{owner.kind} {owner.name} has failed for good ({words}): submit it again"
+        raise SchedulerError(reason, "job_failed", again=False)
+    return Done(status="job_over", note=f"{owner.kind} {owner.name} has ended ({words})")
 
 
 def _is_live(pod: JsonObject) -> bool:

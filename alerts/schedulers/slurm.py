@@ -10,6 +10,7 @@ it belongs to the same submission and allocation, and sets `OUTRIDER_ATTEMPT` to
 """
 
 import asyncio
+import re
 import time
 from collections.abc import Awaitable, Callable
 from pathlib import Path
@@ -59,8 +60,12 @@ POLL_SECONDS: Final = 0.2
 #: whose credential was made in the second in which it ended the job's steps before ("Job credential
 #: revoked"), and the job then fails.
 CREDENTIAL_SECONDS: Final = 1.1
-#: How long a started job is watched, seconds: nodes refuse one within milliseconds.
-STARTED_SECONDS: Final = 2.0
+#: States of a node that takes no work, and of one that is not for every job. scontrol's lines and
+#: its JSON spell some of them differently (`NODE_STATES` in Slurm's data parser).
+_OUT: Final = frozenset(
+    {"DRAIN", "DOWN", "FAIL", "MAINT", "MAINTENANCE", "POWERED_DOWN", "NOT_RESPONDING", "FUTURE"}
+)
+_TAKEN: Final = frozenset({"RESERVED", "PLANNED", "BLOCKED", "INVALID_REG", "REBOOT_REQUESTED"})
 
 
 class SlurmScheduler:
@@ -87,6 +92,8 @@ class SlurmScheduler:
         self._jobs_lock = asyncio.Lock()
         #: Job and fence of each restart that is being carried out.
         self._under_way: list[tuple[int, int]] = []
+        #: Held from the last look for a later order until a job is released.
+        self._releasing = asyncio.Lock()
 
     async def open(self) -> None:
         await self._api.open()
@@ -146,6 +153,8 @@ class SlurmScheduler:
             reason = f"{order.job} runs as user {order.user}, who did not submit job {job.job_id}"
             raise SchedulerError(reason, "foreign_job", again=False)
         if (done := _already_done(job, order)) is not None:
+            if done.status == "already" and "PENDING" in job.states:
+                await self._watch_start(job, order, [])
             return done
         if _is_elsewhere(job, order) and not self._was_restarted_as(order_job(order), job):
             reason = f"job {job.job_id} has none of the nodes on which {order.job} ran"
@@ -156,6 +165,8 @@ class SlurmScheduler:
         entry = (job.job_id, order.fence)
         self._under_way.append(entry)
         try:
+            async with self._releasing:  # an earlier order may have released the job since
+                job = await self._api.job(job.job_id)
             return await self._requeue(job, order)
         finally:
             self._under_way.remove(entry)
@@ -178,19 +189,28 @@ class SlurmScheduler:
         job = await self._wait_ended(job, order)
         if job.states & ENDED and "PENDING" not in job.states:
             return Done(status="job_over", note=f"job {job.job_id} has ended meanwhile")
-        fences = [fence for number, fence in self._under_way if number == job.job_id]
-        if max([read_fence(job.comment) or 0, *fences]) > order.fence:
-            return Done(status="old_fence", note=f"a later order restarts job {job.job_id}")
+        superseded = Done(status="old_fence", note=f"a later order restarts job {job.job_id}")
+        if self._has_later_order(job, order):
+            return superseded
         attempt = job.restarts + 1
         if nodes:
             name, launch = order_job(order), str(job.job_id)
             write_map(self._folder, make_map(name, attempt, order.fence, nodes, launch))
-        await self._start(job, order, nodes)
+        if not await self._start(job, order, nodes):
+            return superseded
+        if placed := await self._watch_start(job, order, nodes):
+            nodes = _placed_on(nodes, placed)
+            if nodes:
+                write_map(self._folder, make_map(name, attempt, order.fence, nodes, launch))
         place = ",".join(nodes) or "nodes that Slurm chooses"
         note = f"job {job.job_id} starts attempt {attempt} on {place}{problem}"
         return Done(
             status="done", note=note, detail=ResultDetail(attempt=attempt, nodes=tuple(nodes))
         )
+
+    def _has_later_order(self, job: SlurmJob, order: Data) -> bool:
+        fences = [fence for number, fence in self._under_way if number == job.job_id]
+        return max([read_fence(job.comment) or 0, *fences]) > order.fence
 
     async def _save_rank_maps(self, node: str) -> str:
         """Save the placement of the jobs on a node before Slurm requeues them.
@@ -277,7 +297,8 @@ class SlurmScheduler:
             reason = f"no node is called {', '.join(sorted(unknown))}"
             raise SchedulerError(reason, "no_such_node", again=False)
         states = [_node_state(node) for node in nodes if job.partition in node.partitions]
-        free = sorted(state.node for state in states if state.in_service and not state.busy)
+        taken = {node.name for node in nodes if node.states & _TAKEN} | _excluded_by_user(job)
+        free = sorted({one.node for one in states if one.in_service and not one.busy} - taken)
         slots = replace_nodes(slots, order.replace, free)
         # An administrator may have drained a node meanwhile: pinned to it, the job would wait.
         drained = [state.node for state in states if not state.in_service and state.node in slots]
@@ -357,23 +378,32 @@ class SlurmScheduler:
             job = await self._api.job(job.job_id)
         return job
 
-    async def _start(self, job: SlurmJob, order: Data, nodes: list[str]) -> None:
-        """Pin the job to its nodes and release it.
+    async def _start(self, job: SlurmJob, order: Data, nodes: list[str]) -> bool:
+        """Pin the job to its nodes and release it; False: that is left to a later order.
 
         The comment is written before each step, so that a repeat continues where this call ended.
         """
         name = f"JobId={job.reference}"
         required = ",".join(dict.fromkeys(nodes))
-        excluded = ",".join(sorted({item.from_ for item in order.replace} - set(nodes)))
+        users = _excluded_by_user(job)
+        ours = {item.from_ for item in order.replace} - set(nodes) - users
+        excluded = ",".join(sorted(users | ours))
         await self._api.update(
             name,
             f"ReqNodeList={required}",
             f"ExcNodeList={excluded}",
-            f"Comment={_comment(order, 'placed')}",
+            f"Comment={_comment(job, order, 'placed', ours)}",
         )
         await self._sleep(CREDENTIAL_SECONDS)  # while it is held: once released it may start
+        async with self._releasing:
+            if self._has_later_order(job, order):
+                return False
+            await self._release(job, f"Comment={_comment(job, order, 'released', ours)}")
+        return True
+
+    async def _release(self, job: SlurmJob, released: str) -> None:
+        name = f"JobId={job.reference}"
         await self._api.command("release", job.reference)
-        released = f"Comment={_comment(order, 'released')}"
         try:
             # By default a requeued job waits two minutes (BeginTime).
             await self._api.update(name, "StartTime=now", released)
@@ -381,24 +411,59 @@ class SlurmScheduler:
             if error.code != "not_pending":
                 raise
             await self._api.update(name, released)  # it has started already
-        await self._watch_start(job.job_id)
 
-    async def _watch_start(self, number: int) -> None:
-        """Watch the job until it runs or has waited in the queue for a moment.
+    async def _watch_start(self, job: SlurmJob, order: Data, nodes: list[str]) -> tuple[str, ...]:
+        """Watch the job until it runs; return its nodes if Slurm has chosen some of them.
+
+        Only Slurm knows all that a node must fulfil: reservations, features, the topology. So a job
+        that waits is first freed of its replacements, and then of all nodes.
 
         Raises:
-            SchedulerError: its nodes refused it; the next attempt requeues it again.
+            SchedulerError: it stays in the queue; or its nodes refused it, and the next attempt
+                requeues it again.
         """
+        number = job.job_id
+        stayed = set(nodes_before(order) or job.nodes) - {item.from_ for item in order.replace}
+        required = [[node for node in dict.fromkeys(nodes) if node in stayed], []]
+        polls = max(3, round(self._target.start_seconds / POLL_SECONDS))
         seen_running = 0
-        for _ in range(round(STARTED_SECONDS / POLL_SECONDS)):
+        for poll in range(1, polls + 1):
             await self._sleep(POLL_SECONDS)
-            states = (await self._api.job(number)).states
-            if states & FAILED:
-                reason = f"job {number} did not start: {'+'.join(sorted(states))}"
+            job = await self._api.job(number)
+            if job.states & FAILED:
+                reason = f"job {number} did not start: {'+'.join(sorted(job.states))}"
                 raise SchedulerError(reason, "busy", again=True)
-            seen_running += "RUNNING" in states
-            if seen_running > 1:
-                return
+            if job.states & ENDED or read_fence(job.comment) != order.fence:
+                return ()
+            seen_running += "RUNNING" in job.states
+            if seen_running > 1:  # nodes refuse a job within milliseconds
+                return job.nodes if len(required) < 2 else ()
+            # Slurm holds a job whose nodes do not fit; any other hold is a person's or an order's.
+            may_go = not job.held or job.reason == "BadConstraints"
+            if "PENDING" in job.states and may_go and required and poll % (polls // 3) == 0:
+                await self._require(job, required.pop(0))
+        if "PENDING" not in job.states:
+            return ()  # its nodes are booting, or it was requeued again
+        reason = f"job {number} waits in the queue for any nodes: {job.reason or 'no reason given'}"
+        raise SchedulerError(reason, "pending", again=False)
+
+    async def _require(self, job: SlurmJob, nodes: list[str]) -> None:
+        try:
+            await self._api.update(f"JobId={job.reference}", f"ReqNodeList={','.join(nodes)}")
+            if job.held:
+                await self._api.command("release", job.reference)
+        except SchedulerError as error:
+            if error.code != "not_pending":
+                raise
+
+
+def _placed_on(slots: list[str], allocation: tuple[str, ...]) -> list[str]:
+    """Return the node of each slot as `deploy/slurm/train.sbatch` places them in an allocation."""
+    planned = list(dict.fromkeys(slots))
+    if set(planned) <= set(allocation):
+        return slots
+    moved = dict(zip(planned, allocation, strict=False))
+    return [moved[node] for node in slots] if len(moved) == len(planned) else []
 
 
 def _is_requeued(job: SlurmJob) -> bool:
@@ -430,7 +495,7 @@ def _already_done(job: SlurmJob, order: Data) -> Done | None:
     attempt = job.restarts + 1
     if fence is not None and fence > order.fence:
         return Done(status="old_fence", note=job.comment)
-    if fence == order.fence and job.comment.endswith("released") and not job.states & FAILED:
+    if fence == order.fence and _is_released(job) and not job.states & FAILED:
         return Done(status="already", note=f"job {job.job_id} is in attempt {attempt}")
     if job.states & ENDED and "PENDING" not in job.states:
         reason = f"job {job.job_id} has ended: {'+'.join(sorted(job.states))}"
@@ -450,12 +515,34 @@ def _block_distribution(job: SlurmJob) -> list[str]:
     return [node for node in job.nodes for _ in range(per_node)]
 
 
-def _comment(order: Data, stage: str) -> str:
-    return f"outrider fence={order.fence} incident={order.incident} {stage}"
+_COMMENT: Final = re.compile(
+    r"outrider fence=\d+ incident=\S* (?:without=(?P<without>\S+) )?"
+    r"(?P<stage>\w+)(?:; (?P<own>.*))?",
+    re.DOTALL,
+)
+
+
+def _comment(job: SlurmJob, order: Data, stage: str, excluded: set[str]) -> str:
+    """Return a job's comment: fence, the nodes that Outrider excludes, stage, the user's text."""
+    before = _COMMENT.fullmatch(job.comment)
+    own = before["own"] if before else job.comment
+    without = f"without={','.join(sorted(excluded))} " if excluded else ""
+    text = f"outrider fence={order.fence} incident={order.incident} {without}{stage}"
+    return f"{text}; {own}" if own else text
+
+
+def _is_released(job: SlurmJob) -> bool:
+    found = _COMMENT.fullmatch(job.comment)
+    return found is not None and found["stage"] == "released"
+
+
+def _excluded_by_user(job: SlurmJob) -> set[str]:
+    found = _COMMENT.fullmatch(job.comment)
+    return set(job.excluded) - set(((found and found["without"]) or "").split(","))
 
 
 def _node_state(node: SlurmNode) -> NodeState:
-    out = node.states & {"DRAIN", "DOWN", "FAIL", "MAINT", "POWERED_DOWN", "NOT_RESPONDING"}
+    out = node.states & _OUT
     return NodeState(
         node=node.name,
         in_service=not out,

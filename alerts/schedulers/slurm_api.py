@@ -39,6 +39,8 @@ _ERRORS: Final = (
     ("unable to contact", "unreachable", True),
     ("connection refused", "unreachable", True),
     ("connect failure", "unreachable", True),
+    # slurmctld's answer to a user who is neither root, SlurmUser nor an operator or administrator.
+    ("invalid user id", "no_rights", False),
     ("permission denied", "unauthorised", True),
     ("authentication", "unauthorised", True),
     ("protocol", "unauthorised", True),
@@ -66,6 +68,7 @@ _KEYS: Final = {
     "NumTasks": "tasks",
     "Priority": "priority",
     "Requeue": "requeue",
+    "ExcNodeList": "excluded_nodes",
     "NTasksPerN:B:S:C": "tasks_per_node",
 }
 
@@ -90,6 +93,8 @@ class SlurmJob:
         requeue: False if it was submitted with `--no-requeue`.
         array_task: `ARRAY_INDEX` of a task of a job array; empty for other jobs.
         user: number of the user who submitted it; None: Slurm does not say.
+        excluded: nodes on which it must not run.
+        reason: why it waits in the queue.
     """
 
     job_id: int
@@ -105,6 +110,8 @@ class SlurmJob:
     requeue: bool = True
     array_task: str = ""
     user: int | None = None
+    excluded: tuple[str, ...] = ()
+    reason: str = ""
 
     @property
     def reference(self) -> str:
@@ -180,7 +187,10 @@ class ScontrolApi:
         if self._json:
             try:
                 text = await self._run("--json", "show", what, *names)
-                return read_records(text, key, "scontrol")
+                # With --json, scontrol hides a failed query behind an empty list and status 0
+                # (`scontrol_print_job` in src/scontrol/info_job.c, 23.11 to 26.05).
+                if records := read_records(text, key, "scontrol"):
+                    return records
             except SchedulerError as error:
                 if "unrecognized option" not in error.reason:
                     raise
@@ -322,6 +332,8 @@ def parse_error(text: str) -> SchedulerError:
     lowered = message.lower()
     for part, code, again in _ERRORS:
         if part in lowered:
+            if code == "no_rights":
+                message += ": the deliverer's user needs AdminLevel=Administrator in Slurm"
             return SchedulerError(message, code, again=again)
     reason = message or "scontrol failed without a message"
     return SchedulerError(reason, "strange_answer", again=True)
@@ -363,7 +375,16 @@ def parse_job(record: JsonObject) -> SlurmJob:
         requeue=bool(_number(record.get("requeue", 1))),
         array_task=f"{array}_{task}" if array and str(task).isdecimal() else "",
         user=int(user) if user.isdecimal() else None,
+        excluded=_node_list(record.get("excluded_nodes")),
+        reason=str(record.get("state_reason") or record.get("reason") or ""),
     )
+
+
+def _node_list(text: object) -> tuple[str, ...]:
+    try:
+        return tuple(expand(text)) if isinstance(text, str) and text != "(null)" else ()
+    except ValueError:  # a user's text
+        return ()
 
 
 def parse_lines(text: str) -> list[JsonObject]:

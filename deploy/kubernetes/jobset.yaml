@@ -37,6 +37,9 @@ spec:
                     - >-
                       exec outrider run --nnodes=16 --nproc-per-node=8
                       --rdzv-endpoint=llm-workers-0-0.llm:29400 train.py
+                  resources:
+                    limits:
+                      nvidia.com/gpu: "8" # all of a node's, so that it has one pod
                   env:
                     - name: OUTRIDER_JOB
                       value: llm
@@ -66,6 +69,8 @@ spec:
                       readOnly: true
                     - name: snapshots
                       mountPath: /snapshots
+                    - name: shm
+                      mountPath: /dev/shm
               volumes:
                 - name: ranks
                   configMap:
@@ -74,6 +79,9 @@ spec:
                     items:
                       - key: ranks.json
                         path: ranks.json
+                - name: shm # the default of 64 MB is too little for NCCL and data loaders
+                  emptyDir:
+                    medium: Memory
                 - name: agent
                   hostPath:
                     path: /run/outrider

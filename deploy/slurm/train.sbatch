@@ -16,17 +16,19 @@ export OUTRIDER_JOB=$SLURM_JOB_NAME${SLURM_ARRAY_TASK_ID:+-$SLURM_ARRAY_TASK_ID}
 export OUTRIDER_SNAPSHOTS=/shared/snapshots
 ranks=/shared/outrider/ranks/$OUTRIDER_JOB
 # Outrider writes one node a line, in rank order, and what is the same for all ranks (fence,
-# MASTER_ADDR, WORLD_SIZE). Both count for this submission on these nodes only: after `sbatch`, or
-# after a requeue by hand, the ranks are placed anew.
+# MASTER_ADDR, WORLD_SIZE). Both count for this submission only. Where Slurm has chosen other nodes,
+# the ranks are placed in their order.
 how=
-if grep -qsx "OUTRIDER_LAUNCH=$SLURM_JOB_ID" "$ranks.env" &&
-    cmp -s <(sort -u "$ranks.hosts") <(scontrol show hostnames "$SLURM_JOB_NODELIST" | sort -u); then
-    export SLURM_HOSTFILE=$ranks.hosts
-    how=--distribution=arbitrary
+if grep -qsx "OUTRIDER_LAUNCH=$SLURM_JOB_ID" "$ranks.env"; then
     set -a
     . "$ranks.env"
     set +a
-else
+    if cmp -s <(sort -u "$ranks.hosts") <(scontrol show hostnames "$SLURM_JOB_NODELIST" | sort -u); then
+        export SLURM_HOSTFILE=$ranks.hosts
+        how=--distribution=arbitrary
+    fi
+fi
+if [ -z "$how" ]; then
     MASTER_ADDR=$(scontrol show hostnames "$SLURM_JOB_NODELIST" | head -n 1)
 fi
 export MASTER_ADDR

@@ -120,6 +120,10 @@ class SlurmTarget(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True)
     rank_map_dir: SitePath = "outrider-state/ranks"
     #: Seconds to wait until the processes of the previous attempt have ended.
     settle_seconds: float = 60.0
+    #: Seconds for which a restarted job may wait in the queue. After a third of them Slurm chooses
+    #: the replacements, after two thirds all nodes; then the restart has failed, and the page has
+    #: Slurm's reason.
+    start_seconds: float = 30.0
     #: Reasons of nodes that mean a failure; `*` matches any text. Nodes with other reasons are only
     #: kept from being used as spares.
     failure_reasons: tuple[str, ...] = ("NHC*", "*log error*", "Kill task fail*", "Low *", "gres/*")
@@ -167,6 +171,9 @@ class KubernetesTarget(Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     kueue: Literal["requeue", "pods"] = "requeue"
     #: Whether to watch Kueue's Workloads, so that a preempted job is not reported as a fault.
     watch_kueue: bool = True
+    #: Seconds for which a restarted job is watched. If it fails or its pods find no node in this
+    #: time, the restart has failed, and the page has the reason. 0: it is not watched.
+    start_seconds: float = 30.0
     #: Types or reasons of node conditions that mean a failure while they are true; `*` matches any
     #: text. Events with such a type or reason are warnings. The defaults are those of NVSentinel
     #: and node-problem-detector.

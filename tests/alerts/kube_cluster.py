@@ -54,6 +54,11 @@ def spec(name: str, job: str, ranks: str, count: int) -> dict[str, Any] | None:
     """Return what a user writes for each kind; None if the fake does not need it."""
     pods = template(job, ranks)
     match name:
+        case "Job":
+            rule = {"type": "DisruptionTarget", "status": "True"}
+            policy = {"rules": [{"action": "Ignore", "onPodConditions": [rule]}]}
+            # So its pods are evicted: a suspension would begin the deadline again.
+            return {"template": pods, "podFailurePolicy": policy, "activeDeadlineSeconds": 86400}
         case "JobSet":
             inner = {
                 "parallelism": count,

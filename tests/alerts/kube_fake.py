@@ -41,6 +41,7 @@ class Kube:
         self.budget_refusals = 0
         self.watch_ends: list[str] = []
         self.dead: set[str] = set()
+        self.suspended = False
         self.token = TOKEN
         self.job, self.kind = job, kind
         self.nodes = {name: self._stamped(kube_cluster.node(name)) for name in nodes}
@@ -96,7 +97,7 @@ class Kube:
         """Delete a pod. Unless the job is suspended, its controller starts the index again."""
         pod = self.pods.pop(name)
         self._tell("pods", "DELETED", pod)
-        if self.owner and not (self.kueue and self.kueue.suspended):
+        if self.owner and not self.suspended and not (self.kueue and self.kueue.suspended):
             self._bring_back(int(pod["metadata"]["labels"][INDEX]))
 
     def _bring_back(self, slot: int) -> None:
@@ -110,8 +111,26 @@ class Kube:
             slot, self.slots[slot] if self.slots[slot] in free else free[-1] if free else ""
         )
 
+    def _delete_all(self) -> None:
+        """Delete the pods as a controller does: without a kubelet, one stays in Terminating."""
+        for name, pod in list(self.pods.items()):
+            if pod["spec"]["nodeName"] in self.dead:
+                pod["metadata"]["deletionTimestamp"] = "2026-01-02T00:00:00Z"
+            else:
+                self._remove(name)
+
+    def _follow_suspension(self) -> None:
+        spec = (self.top or {}).get("spec") or {}
+        before, self.suspended = self.suspended, spec.get("runPolicy", spec).get("suspend", False)
+        if self.suspended:
+            self._delete_all()
+        elif before:
+            for slot in sorted(self.slots):
+                self._bring_back(slot)
+
     def run_kueue(self) -> None:
         """Run one step of Kueue and of the job's controller."""
+        self._follow_suspension()
         if self.kueue is None:
             return
         before = json.dumps(self.kueue.workload)
@@ -119,10 +138,7 @@ class Kube:
             for slot in sorted(self.slots):
                 self._bring_back(slot)
         if self.kueue.suspended:
-            for name in [
-                name for name, pod in self.pods.items() if pod["spec"]["nodeName"] not in self.dead
-            ]:
-                self._remove(name)
+            self._delete_all()
         if json.dumps(self.kueue.workload) != before:
             self._stamped(self.kueue.workload)
             self._tell("workloads", "MODIFIED", self.kueue.workload)
@@ -180,6 +196,12 @@ class Kube:
                 return self._patch(self.nodes.get(name), body, request, "V1Node")
             case ("PATCH", ["api", "v1", "nodes", name, "status"]):
                 return self._patch_status(self.nodes[name], body, request)
+            case ("PATCH", ["api", "v1", "namespaces", "default", "pods", name, "status"]):
+                if name not in self.pods:
+                    return _status(404, f'pods "{name}" not found')
+                if body["metadata"]["uid"] != self.pods[name]["metadata"]["uid"]:
+                    return _status(422, "metadata.uid: field is immutable")
+                return self._patch_status(self.pods[name], body, request, "V1Pod")
             case ("GET", ["api", "v1", "namespaces", "default", "pods"]):
                 return self._page([*self.pods.values()], request)
             case ("POST", ["api", "v1", "namespaces", "default", "pods", name, "eviction"]):
@@ -289,10 +311,12 @@ class Kube:
             self.kueue.activity(active, len(self.pods))
         return web.json_response(self._stamped(found))
 
-    def _patch_status(self, node: dict[str, Any], body: Any, request: web.Request) -> web.Response:
+    def _patch_status(
+        self, node: dict[str, Any], body: Any, request: web.Request, model="V1Node"
+    ) -> web.Response:
         if request.content_type != "application/strategic-merge-patch+json":
             return _status(415, request.content_type)
-        if answer := self._refused(misfit_of_patch("V1Node", body, node, "strategic")):
+        if answer := self._refused(misfit_of_patch(model, body, node, "strategic")):
             return answer
         merge(node, body, by={"conditions": "type"})
         return web.json_response(self._stamped(node))
@@ -328,8 +352,7 @@ class Kube:
     def _command(self, body: Any) -> web.Response:
         answer = self._create(self.commands, body)
         if answer.status == 201:
-            for pod in list(self.pods):
-                self._remove(pod)
+            self._delete_all()
         return answer
 
     async def _watch(self, request: web.Request) -> web.StreamResponse:

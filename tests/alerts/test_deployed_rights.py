@@ -10,6 +10,7 @@ from kube_crds import misfit_of_custom
 from kube_fake import TOKEN, Kube
 from kube_openapi import misfit
 
+from alerts.schedulers.base import SchedulerError
 from alerts.schedulers.kube_objects import map_name
 from alerts.schedulers.kubernetes import KubernetesScheduler
 from alerts.schedulers.kueue_watch import KueueWatch
@@ -80,6 +81,10 @@ async def use_all_operations(kind: str, queue: str, token: str) -> set[tuple[str
             await watch.once("/apis/kueue.x-k8s.io/v1beta2/namespaces/default/workloads", 1.0)
             await watch._api.close()
             await scheduler.restart(order(5, 3))
+        else:
+            kube.pods.clear()
+            with pytest.raises(SchedulerError, match="no pod has the label"):
+                await scheduler.restart(order(5, 3))
     finally:
         await scheduler.close()
         await server.close()
@@ -138,3 +143,14 @@ def test_files_named_in_documentation_exist(page: str) -> None:
         assert (ROOT / name).exists(), name
     for name in re.findall(r"`(decisions/[\w.-]+)`", text):
         assert (ROOT / "docs" / name).exists(), name
+
+
+def test_example_train_job_is_valid() -> None:
+    runtime, job = yaml.safe_load_all((ROOT / "deploy/kubernetes/trainjob.yaml").read_text())
+    assert misfit_of_custom("TrainJob", job) is None
+    assert job["spec"]["runtimeRef"] == {
+        "kind": runtime["kind"],
+        "name": runtime["metadata"]["name"],
+    }
+    (replicated,) = runtime["spec"]["template"]["spec"]["replicatedJobs"]
+    assert misfit("V1JobTemplateSpec", replicated["template"]) is None

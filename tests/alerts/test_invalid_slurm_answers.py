@@ -13,7 +13,7 @@ import alerts.sender
 from alerts.schedulers.base import SchedulerError, SchedulerSender
 from alerts.schedulers.kube_api import KubeApi
 from alerts.schedulers.slurm import SlurmScheduler
-from alerts.schedulers.slurm_api import RestApi
+from alerts.schedulers.slurm_api import RestApi, ScontrolApi
 from outrider.config.alerts import SpareCheck
 from outrider.config.targets import KubernetesTarget, SlurmTarget
 
@@ -135,3 +135,22 @@ async def test_limits_size_of_answer(
         await api.close()
     assert caught.value.again
     assert sent < 64 << 20
+
+
+@pytest.mark.parametrize(
+    ("message", "code"),
+    [
+        ("slurm_load_jobs error: Protocol authentication error", "unauthorised"),
+        ("slurm_load_jobs error: Invalid job id specified", "no_such_job"),
+        ("slurm_update error: Invalid user id", "no_rights"),
+    ],
+)
+async def test_an_empty_json_answer_is_confirmed_without_json(tmp_path, message, code) -> None:
+    """Since Slurm 23.11, `scontrol --json show job` hides its errors."""
+    program = tmp_path / "scontrol"
+    empty = """echo '{"jobs": [], "errors": []}'"""
+    program.write_text(f'#!/bin/sh\n[ "$1" = --json ] && {empty} && exit\necho "{message}"; exit 1')
+    program.chmod(0o755)
+    with pytest.raises(SchedulerError) as caught:
+        await ScontrolApi(SlurmTarget(name="s", scontrol=str(program))).job(3)
+    assert caught.value.code == code

@@ -524,20 +524,69 @@ async def test_a_restart_that_ends_does_not_mark_a_later_order_as_done(both, mon
     """An Xid arrives while the job restarts in place, and the amended order fails once."""
     kube, scheduler = both
     amended = msgspec.structs.replace(RESTART, fence=8)
-    wait_ended = scheduler._wait_ended
+    wait_ended = scheduler._job_pods.wait_ended
 
     async def amend_meanwhile(pods: list) -> None:
         monkeypatch.undo()
         await wait_ended(pods)
         assert kube.placed() == ["n1", "n2", "n3"]
         with monkeypatch.context() as patch, pytest.raises(SchedulerError):
-            patch.setattr(scheduler, "_end_pods", refuse)
+            patch.setattr(scheduler._job_pods, "end", refuse)
             await scheduler.restart(amended)
 
     async def refuse(*_: object) -> None:
         raise SchedulerError("too many requests", "busy", again=True)
 
-    monkeypatch.setattr(scheduler, "_wait_ended", amend_meanwhile)
+    monkeypatch.setattr(scheduler._job_pods, "wait_ended", amend_meanwhile)
     await scheduler.restart(order(job="j1", attempt=1, slots=("n1", "n2", "n3")))
     assert (await scheduler.restart(amended)).status == "done"
     assert kube.placed() == ["n1", "n9", "n3"]
+
+
+@pytest.mark.parametrize(
+    ("limit", "used", "restarts"), [(None, 1, True), (None, 2, False), (9, 7, True), (9, 8, False)]
+)
+async def test_does_not_use_up_volcanos_last_retry(start, limit, used, restarts) -> None:
+    kube, scheduler = await start("VolcanoJob")
+    kube.top["spec"] |= {"maxRetry": limit} if limit else {}
+    kube.top["status"] = {"retryCount": used}
+    if restarts:
+        await scheduler.restart(RESTART)
+    else:
+        with pytest.raises(SchedulerError, match="maxRetry"):
+            await scheduler.restart(RESTART)
+    assert len(kube.commands) == restarts
+
+
+@pytest.mark.parametrize("kind", ["JobSet", "TrainJob", "PyTorchJob"])
+async def test_resumes_a_suspended_job_after_a_crash(start, monkeypatch, kind) -> None:
+    kube, scheduler = await start(kind)
+    if kind != "PyTorchJob":
+        del kube.owner["spec"]["podFailurePolicy"]
+
+    async def crash(*_):
+        raise SchedulerError("the deliverer ended", "unreachable", again=True)
+
+    with monkeypatch.context() as patch, pytest.raises(SchedulerError, match="ended"):
+        patch.setattr(scheduler._job_pods, "resume", crash)
+        await scheduler.restart(RESTART)
+    assert kube.suspended and not kube.pods
+    assert (await scheduler.restart(RESTART)).status == "done"
+    assert kube.placed() == ["n1", "n9", "n3"]
+    assert not any(path.endswith("/eviction") for _, path, _ in kube.requests)
+
+
+async def test_leaves_a_job_suspended_that_a_person_has_suspended(start) -> None:
+    kube, scheduler = await start("PyTorchJob")
+    kube.dead.add("n2")  # so one pod is still there
+    kube.top["spec"]["runPolicy"]["suspend"] = True
+    assert "stays suspended" in (await scheduler.restart(RESTART)).note
+    assert kube.suspended and not kube.pods
+
+
+async def test_an_order_for_a_deleted_jobset_ends(both) -> None:
+    kube, scheduler = both
+    kube.pods.clear()
+    kube.owners.clear()
+    gone = msgspec.structs.replace(RESTART, launch="0b9d4c1e-52a7-4f0e-9a41-7c3de1f2a6b8")
+    assert (await scheduler.restart(gone)).status == "job_over"

@@ -73,7 +73,7 @@ class Stage:
 @pytest.fixture(autouse=True)
 def no_pauses(monkeypatch: pytest.MonkeyPatch) -> None:
     """Restart jobs of the fake Slurm without the pauses that real nodes need."""
-    for name, seconds in (("CREDENTIAL", 0.0), ("POLL", 0.001), ("STARTED", 0.01)):
+    for name, seconds in (("CREDENTIAL", 0.0), ("POLL", 0.001)):
         monkeypatch.setattr(f"alerts.schedulers.slurm.{name}_SECONDS", seconds)
 
 

@@ -6,6 +6,7 @@ import tempfile
 from collections.abc import Iterator
 from pathlib import Path
 
+import msgspec
 import pytest
 from fakes import until
 from support.slurm_cluster import SlurmCluster
@@ -326,3 +327,38 @@ async def test_a_comment_cannot_make_a_job_pass_for_another(
     finally:
         _cancel(slurm, victim)
         _cancel(slurm, own)
+
+
+@pytest.mark.parametrize("fits", [True, False], ids=["another node fits", "none fits"])
+async def test_slurm_chooses_where_the_first_choice_does_not_fit(
+    slurm: SlurmCluster, scheduler: SlurmScheduler, tmp_path: Path, fits: bool
+) -> None:
+    """Only Slurm knows what a job needs; here the replacement lacks a feature."""
+    scheduler._target = msgspec.structs.replace(scheduler._target, start_seconds=9 if fits else 1)
+    good = "gpu[0,3]" if fits else "gpu0"
+    slurm.scontrol("update", f"NodeName={good}", "AvailableFeatures=fast", "ActiveFeatures=fast")
+    script = slurm.folder / "job.sh"
+    script.write_text(SCRIPT.format(ranks=tmp_path, out=tmp_path))
+    options = ("-wgpu0", "-Cfast", "-xgpu1", "--comment=paper run 7", "--requeue", "--job-name=j2")
+    job = slurm.sbatch("-N1", *options, f"--output={tmp_path}/log", str(script))
+    restart = order(5, job=str(job), attempt=1, replace=(Replace(slot=0, from_="gpu0", to=None),))
+    try:
+        await until(lambda: places(tmp_path, 1) == ["gpu0"], 90)
+        if fits:
+            assert (await scheduler.restart(restart)).detail.nodes == ("gpu3",)
+            await until(lambda: places(tmp_path, 2) == ["gpu3"], 90)
+        else:
+            with pytest.raises(SchedulerError, match="waits in the queue") as caught:
+                await scheduler.restart(restart)
+            assert not caught.value.again
+        found = await scheduler._api.job(job)
+        assert found.excluded == ("gpu0", "gpu1") and found.comment.endswith("; paper run 7")
+    finally:
+        slurm.scontrol("update", f"JobId={job}", "Requeue=0")
+        _cancel(slurm, job)
+        slurm.scontrol(
+            "update", f"NodeName={good}", "AvailableFeatures=slow", "ActiveFeatures=slow"
+        )
+        await until(
+            lambda: all(slurm.state(one).startswith("IDLE") for one in ("gpu0", "gpu3")), 90
+        )

@@ -1,9 +1,11 @@
 """A real kube-apiserver: `helm install`, and what the deliverer does with the chart's rights.
 
-There are no kubelets and no controllers, so pods do not start. The test plays NVSentinel.
+The Job controller and the scheduler are real too. The test plays NVSentinel and the kubelets, so no
+container runs.
 """
 
 import asyncio
+import contextlib
 import json
 import os
 import shutil
@@ -13,10 +15,14 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
+import msgspec
 import pytest
 from support.slurm_cluster import free_ports
 
 from alerts.registry import make_senders
+from alerts.schedulers.base import SchedulerError
+from alerts.schedulers.kube_api import KubeApi
+from alerts.schedulers.kubernetes import KubernetesScheduler
 from alerts.schedulers.node_reports import read_kubernetes
 from alerts.webhook_schema import Data
 from detectors.witness.api.client import Client
@@ -31,9 +37,17 @@ from outrider.config.security import SecuritySection
 from outrider.config.site import read_config
 from outrider.config.targets import KubernetesTarget, NodeRepairTarget
 from outrider.errors import InputError
+from outrider.incidents import Replace
 from outrider.topology.in_cluster import enroll
 
-PROGRAMS = ("kube-apiserver", "kubectl", "helm", "openssl")
+PROGRAMS = (
+    "kube-apiserver",
+    "kube-controller-manager",
+    "kube-scheduler",
+    "kubectl",
+    "helm",
+    "openssl",
+)
 pytestmark = [
     pytest.mark.real,
     pytest.mark.skipif(not all(map(shutil.which, PROGRAMS)), reason=f"needs {PROGRAMS}"),
@@ -89,7 +103,8 @@ def cluster(tmp_path_factory: pytest.TempPathFactory, etcd: str) -> Iterator[Api
         --bind-address=127.0.0.1 --advertise-address=127.0.0.1 --endpoint-reconciler-type=none
         --token-auth-file=users --authorization-mode=RBAC --allow-privileged
         --service-account-key-file=key --service-account-signing-key-file=key
-        --service-account-issuer=test --disable-admission-plugins=ServiceAccount"""
+        --service-account-issuer=test
+        --disable-admission-plugins=ServiceAccount,TaintNodesByCondition"""
     with (folder / "log").open("wb") as log:
         server = subprocess.Popen(["kube-apiserver", *options.split()], cwd=folder, stderr=log)
     try:
@@ -260,3 +275,158 @@ async def test_witnesses_learn_from_kubernetes_whose_a_pod_is(
         assert witness.pages.namespaces["llm"] == {"default"}
         running.cancel()
     enroll(config, tmp_path / "own")  # without a witness, the agent starts with what it has
+
+
+@pytest.fixture(scope="module")
+def controllers(upgraded: ApiServer) -> Iterator[ApiServer]:
+    common = [f"--kubeconfig={upgraded.folder}/config", "--leader-elect=false", "--secure-port=0"]
+    commands = (["kube-controller-manager", "--controllers=job"], ["kube-scheduler"])
+    with (upgraded.folder / "controllers.log").open("wb") as log:
+        running = [subprocess.Popen([*one, *common], stderr=log) for one in commands]
+    yield upgraded
+    for one in running:
+        one.kill()
+        one.wait()
+
+
+class RunningJob:
+    """An indexed Job with one pod on each node, and the kubelets of those nodes."""
+
+    def __init__(self, cluster: ApiServer, name: str) -> None:
+        self.cluster = cluster
+        self.name = name
+        self.lost: set[str] = set()
+        (token := cluster.folder / "admin").write_text("admin")
+        token.chmod(0o600)
+        self.api = KubeApi(msgspec.structs.replace(cluster.target, token_file=str(token)))
+
+    async def submit(self, nodes: int, pods: int, **spec: Any) -> None:
+        room = {"pods": "1"}
+        for number in range(nodes):
+            metadata = {"name": f"{self.name}-{number}", "labels": {"for": self.name}}
+            status = {"capacity": room, "allocatable": room}
+            await self.api.create("/api/v1/nodes", {"metadata": metadata, "status": status})
+        template = {
+            "metadata": {"labels": {"outrider.dev/job": self.name}},
+            "spec": {
+                "restartPolicy": "Never",
+                "nodeSelector": {"for": self.name},
+                "containers": [{"name": "a", "image": "a"}],
+            },
+        }
+        spec |= {"completionMode": "Indexed", "completions": pods, "parallelism": pods}
+        body = {"metadata": {"name": self.name}, "spec": spec | {"template": template}}
+        await self.api.create("/apis/batch/v1/namespaces/default/jobs", body)
+        while len(await self.nodes()) < pods:
+            await asyncio.sleep(0.1)
+
+    async def pods(self) -> list[Any]:
+        selector = f"outrider.dev/job={self.name}"
+        return (await self.api.list("/api/v1/namespaces/default/pods", labelSelector=selector))[0]
+
+    async def nodes(self) -> list[str]:
+        running = (one for one in await self.pods() if one["status"]["phase"] == "Running")
+        return sorted(one["spec"]["nodeName"] for one in running)
+
+    async def status(self) -> Any:
+        return (await self.api.get(f"/apis/batch/v1/namespaces/default/jobs/{self.name}"))["status"]
+
+    async def kubelets(self) -> None:
+        """Start pods, and end those that are deleted: first the phase, then the object."""
+        while True:
+            for pod in await self.pods():
+                meta = pod["metadata"]
+                path = f"/api/v1/namespaces/default/pods/{meta['name']}"
+                if pod["spec"].get("nodeName") in (None, *self.lost):
+                    continue
+                with contextlib.suppress(SchedulerError):
+                    if "deletionTimestamp" in meta:
+                        await self.api.patch_status(path, {"status": {"phase": "Failed"}})
+                        await self.api.delete(path, meta["uid"], 0)
+                    elif pod["status"]["phase"] == "Pending":
+                        await self.api.patch_status(path, {"status": {"phase": "Running"}})
+            await asyncio.sleep(0.1)
+
+    async def lose_a_node(self, start_seconds: float = 240) -> Any:
+        """Lose a node, and order a restart with the chart's rights."""
+        slots = await self.nodes()
+        self.lost.add(slots[1])
+        target = msgspec.structs.replace(self.cluster.target, start_seconds=start_seconds)
+        scheduler = KubernetesScheduler(target)
+        order = Data(
+            fence=5,
+            incident="i",
+            fault="node.lost",
+            job=self.name,
+            attempt=1,
+            slots=(slots[0], None, *slots[2:]),
+            replace=(Replace(slot=1, from_=slots[1], to=None),),
+        )
+        await scheduler.open()
+        try:
+            return await scheduler.restart(order)
+        finally:
+            await scheduler.close()
+
+
+@pytest.fixture
+async def job(controllers: ApiServer, tmp_path: Path):
+    made = RunningJob(controllers, f"job-{abs(hash(tmp_path)) % 10**6}")
+    await made.api.open()
+    kubelets = asyncio.create_task(made.kubelets())
+    yield made
+    kubelets.cancel()
+    await made.api.close()
+
+
+IGNORE = {"action": "Ignore", "onPodConditions": [{"type": "DisruptionTarget", "status": "True"}]}
+DEADLINE = {"backoffLimit": 0, "activeDeadlineSeconds": 3600}
+FAIL = {"action": "FailJob", "onExitCodes": {"operator": "NotIn", "values": [0]}}
+
+
+@pytest.mark.parametrize(
+    ("pods", "spec"),
+    [
+        (8, {"backoffLimit": 0, "podFailurePolicy": {"rules": [IGNORE]}}),
+        (8, {}),
+        (2, DEADLINE | {"podFailurePolicy": {"rules": [IGNORE]}}),
+        (2, DEADLINE | {"podFailurePolicy": {"rules": [FAIL, IGNORE]}}),
+    ],
+    ids=["as the example", "default settings", "evicted", "exit codes first"],
+)
+async def test_a_job_runs_again_after_a_lost_node(job: RunningJob, pods: int, spec: Any) -> None:
+    await job.submit(pods + 1, pods, **spec)
+    before = {one["metadata"]["uid"] for one in await job.pods()}
+    assert (await job.lose_a_node()).status == "done"
+    nodes = await job.nodes()
+    assert len(nodes) == pods and job.lost.isdisjoint(nodes)
+    assert before.isdisjoint(one["metadata"]["uid"] for one in await job.pods())
+    assert not (await job.status()).get("failed")
+
+
+async def test_a_job_that_finds_no_node_is_reported_in_the_schedulers_words(
+    job: RunningJob,
+) -> None:
+    await job.submit(2, 2)
+    with pytest.raises(SchedulerError, match=r"Unschedulable: 0/\d+ nodes are available") as caught:
+        await job.lose_a_node(start_seconds=8)
+    assert (caught.value.code, caught.value.again) == ("pending", False)
+
+
+async def test_a_kind_of_job_that_is_not_supported_is_refused_by_name(job: RunningJob) -> None:
+    owner = {"apiVersion": "apps/v1", "kind": "StatefulSet", "name": "s", "uid": "u"}
+    for number in range(2):
+        metadata = {
+            "name": f"{job.name}-{number}",
+            "labels": {"outrider.dev/job": job.name},
+            "ownerReferences": [owner | {"controller": True}],
+        }
+        spec = {"nodeName": f"n{number}", "containers": [{"name": "a", "image": "a"}]}
+        await job.api.create(
+            "/api/v1/namespaces/default/pods", {"metadata": metadata, "spec": spec}
+        )
+    while len(await job.nodes()) < 2:
+        await asyncio.sleep(0.1)
+    with pytest.raises(SchedulerError, match="StatefulSet are not supported") as caught:
+        await job.lose_a_node()
+    assert not caught.value.again

@@ -1,0 +1,220 @@
+"""End the pods of one attempt of a job, and watch those of the next one start."""
+
+import asyncio
+import contextlib
+import time
+from collections.abc import Awaitable, Callable
+from datetime import UTC, datetime
+from typing import Final
+
+from alerts.schedulers.base import SchedulerError
+from alerts.schedulers.kube_api import Conflict, KubeApi, Missing
+from alerts.schedulers.kube_objects import Owner, Owners
+from alerts.schedulers.kube_owners import (
+    SUSPENDABLE,
+    is_suspended,
+    suspend_patch,
+    why_ended,
+    why_not_admitted,
+    why_waiting,
+)
+from outrider.wire import JsonObject
+
+#: How long pods may take to end, seconds; then the call fails and the next attempt continues.
+POD_END_SECONDS: Final = 60.0
+#: Label of a job while Outrider has suspended it, with its name: it has no pods to be found by.
+SUSPENDED: Final = "outrider.dev/suspended"
+#: Pauses between two lists of a job's pods grow from the first to the second, seconds.
+_PAUSE_SECONDS: Final = (0.1, 3.0)
+
+
+class JobPods:
+    """The pods of jobs.
+
+    Args:
+        label: of pods, with the job's name.
+    """
+
+    def __init__(self, api: KubeApi, owners: Owners, label: str) -> None:
+        self._api = api
+        self._owners = owners
+        self._label = label
+
+    async def list_all(self, namespace: str, job: str) -> list[JsonObject]:
+        """Return the pods of a job, also those that have ended."""
+        path = f"/api/v1/namespaces/{namespace}/pods"
+        return (await self._api.list(path, labelSelector=f"{self._label}={job}"))[0]
+
+    async def end(self, pods: list[JsonObject], lost: set[str]) -> None:
+        """End every pod that can be ended, then raise the first error."""
+        ends = (self._end(pod, pod["spec"].get("nodeName") in lost) for pod in pods)
+        for error in await asyncio.gather(*ends, return_exceptions=True):
+            if isinstance(error, BaseException):
+                raise error
+
+    async def end_lost(self, pods: list[JsonObject], lost: set[str], job: str) -> None:
+        """Wait until the job's controller has deleted its pods; finish that on lost nodes.
+
+        A pod that ended before the controller let go of it would count as a failure.
+        """
+        stuck = [pod for pod in pods if pod["spec"].get("nodeName") in lost]
+        uids = {pod["metadata"]["uid"] for pod in stuck}
+
+        async def are_deleted() -> bool:
+            found = await self.list_all(stuck[0]["metadata"]["namespace"], job)
+            metadata = (pod["metadata"] for pod in found)
+            return all(one.get("deletionTimestamp") for one in metadata if one["uid"] in uids)
+
+        if stuck and not await _until(are_deleted, POD_END_SECONDS):
+            reason = f"the job's controller did not end its pods within {POD_END_SECONDS:g} s"
+            raise SchedulerError(reason, "busy", again=True)
+        await self.end(stuck, lost)
+        await self.wait_ended(pods)
+
+    async def wait_ended(self, pods: list[JsonObject]) -> None:
+        """Wait until the pods are deleted."""
+        for namespace in {pod["metadata"]["namespace"] for pod in pods}:
+            uids = {
+                pod["metadata"]["uid"] for pod in pods if pod["metadata"]["namespace"] == namespace
+            }
+            path = f"/api/v1/namespaces/{namespace}/pods"
+            left = await self._api.wait_deleted(path, uids, POD_END_SECONDS)
+            if left:
+                reason = f"{len(left)} pods did not end within {POD_END_SECONDS:g} s"
+                raise SchedulerError(reason, "busy", again=True)
+
+    async def suspend(self, owner: Owner, job: str) -> bool:
+        """Suspend a job; return False if another has, who then decides when it goes on."""
+
+        def make_patch(current: JsonObject) -> JsonObject | None:
+            if is_suspended(current):
+                return None
+            return {"metadata": {"labels": {SUSPENDED: job}}, "spec": suspend_patch(owner, True)}
+
+        body = await self._api.change(owner.path, make_patch) or await self._api.get(owner.path)
+        return SUSPENDED in (body["metadata"].get("labels") or {})
+
+    async def resume(self, owner: Owner, is_superseded: Callable[[JsonObject], bool]) -> None:
+        """Resume a job that Outrider has suspended, unless a later order is going to."""
+
+        def make_patch(current: JsonObject) -> JsonObject | None:
+            if SUSPENDED not in (current["metadata"].get("labels") or {}) or is_superseded(current):
+                return None
+            return {"metadata": {"labels": {SUSPENDED: None}}, "spec": suspend_patch(owner, False)}
+
+        await self._api.change(owner.path, make_patch)
+
+    async def find_suspended(self, namespace: str, job: str) -> Owner | None:
+        """Return the job of this name that Outrider has suspended."""
+        for kind in SUSPENDABLE:
+            for owner in await self.list_owners(kind, namespace, f"{SUSPENDED}={job}"):
+                return owner
+        return None
+
+    async def list_owners(
+        self, group_kind: tuple[str, str], namespace: str, selector: str = ""
+    ) -> list[Owner]:
+        """Return the jobs of one of the `SUSPENDABLE` kinds; none if it is not installed."""
+        group, kind = group_kind
+        if (served := await self._owners.preferred(group)) is None:
+            return []
+        path = f"/apis/{served}/namespaces/{namespace}/{SUSPENDABLE[group_kind]}"
+        try:
+            items, _ = await self._api.list(path, labelSelector=selector)
+        except Missing:  # the group has other kinds only
+            return []
+        version = served.rpartition("/")[2]
+        return [
+            Owner(group, version, kind, f"{path}/{one['metadata']['name']}", one) for one in items
+        ]
+
+    async def watch_start(
+        self, owner: Owner, workload: Owner | None, job: str, count: int, seconds: float
+    ) -> str:
+        """Wait until `count` pods run; return what is still on its way after `seconds`, if any.
+
+        Raises:
+            SchedulerError: the job has failed, or stays pending; with the words of Kubernetes.
+        """
+        pods: list[JsonObject] = []
+
+        async def have_started() -> bool:
+            ended = why_ended(await self._api.get(owner.path))
+            if ended is not None and ended[0]:
+                reason = f"{owner.kind} {owner.name} has failed: {ended[1]}"
+                raise SchedulerError(reason, "job_failed", again=False)
+            pods[:] = [
+                pod
+                for pod in await self.list_all(owner.namespace, job)
+                if not pod["metadata"].get("deletionTimestamp") and _phase(pod) != "Failed"
+            ]
+            running = all(_phase(pod) in ("Running", "Succeeded") for pod in pods)
+            return ended is not None or (running and len(pods) >= max(1, count))
+
+        if await _until(have_started, seconds):
+            return ""
+        waiting = [(pod["metadata"]["name"], why) for pod in pods if (why := why_waiting(pod))]
+        if waiting:
+            why = f"{len(waiting)} pods wait, such as {waiting[0][0]}: {waiting[0][1]}"
+        elif len(pods) < max(1, count):
+            why = why_not_admitted(await self._api.get(workload.path)) if workload else ""
+            why = why or f"{len(pods)} of {count} pods exist; `kubectl describe` says why"
+        else:
+            return f"{sum(_phase(pod) == 'Pending' for pod in pods)} pods are still being created"
+        reason = f"{owner.kind} {owner.name} has not started again after {seconds:g} s: {why}"
+        raise SchedulerError(reason, "pending", again=False)
+
+    async def _end(self, pod: JsonObject, lost: bool) -> None:
+        """Evict a pod; on a lost node, do what its kubelet would have done, and delete it.
+
+        A Job keeps a pod, and makes no other, until its phase says that it has ended.
+        """
+        meta = pod["metadata"]
+        path = f"/api/v1/namespaces/{meta['namespace']}/pods/{meta['name']}"
+        with contextlib.suppress(Missing, Conflict):  # it has ended, or a new pod has its name
+            if lost:
+                await self._mark_failed(path, pod)
+                await self._api.delete(path, meta["uid"], 0)
+            else:
+                eviction = {
+                    "apiVersion": "policy/v1",
+                    "kind": "Eviction",
+                    "metadata": {"name": meta["name"], "namespace": meta["namespace"]},
+                    "deleteOptions": {"preconditions": {"uid": meta["uid"]}},
+                }
+                await self._api.create(f"{path}/eviction", eviction)
+
+    async def _mark_failed(self, path: str, pod: JsonObject) -> None:
+        """Set the status that Kubernetes' garbage collector gives the pods of a deleted node."""
+        condition = {
+            "type": "DisruptionTarget",
+            "status": "True",
+            "reason": "DeletionByOutrider",
+            "message": "its node was taken out of service",
+            "lastTransitionTime": datetime.now(UTC).strftime("%Y-%m-%dT%H:%M:%SZ"),
+        }
+        status = {"phase": "Failed", "conditions": [condition]}
+        try:
+            patch = {"metadata": {"uid": pod["metadata"]["uid"]}, "status": status}
+            await self._api.patch_status(path, patch)
+        except SchedulerError as error:
+            # A new pod has its name. Or the role is that of release 0.1.0, which is enough for a
+            # pod that no finalizer holds.
+            is_new = error.code == "refused" and "uid" in error.reason
+            if not is_new and (error.code != "unauthorised" or pod["metadata"].get("finalizers")):
+                raise
+
+
+def _phase(pod: JsonObject) -> str:
+    return str((pod.get("status") or {}).get("phase", "Pending"))
+
+
+async def _until(holds: Callable[[], Awaitable[bool]], seconds: float) -> bool:
+    end = time.monotonic() + seconds
+    pause, longest = _PAUSE_SECONDS
+    while not await holds():
+        if (left := end - time.monotonic()) <= 0:
+            return False
+        await asyncio.sleep(min(pause, left))
+        pause = min(2 * pause, longest)
+    return True
