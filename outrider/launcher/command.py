@@ -31,6 +31,8 @@ if TYPE_CHECKING:
     from outrider.launcher.launch_plan import LaunchOptions
     from outrider.launcher.preloading import Preload
 
+#: How long the name of the first node may take to resolve, seconds.
+NAME_SECONDS: Final = 300.0
 #: Options of torchrun that need its own rendezvous or processes: accepted, without effect.
 IGNORED: Final = (
     "--rdzv-backend",
@@ -335,6 +337,10 @@ def make_options(given: Arguments, environment: dict[str, str]) -> "LaunchOption
     join = tuple(parts.parse_endpoint(one, "--join") for one in given["join"].split(",") if one)
     shown = given["local_ranks_filter"]
     preload = _preload(given["preload"], kind, given["script"])
+    if endpoint and not join:
+        parts.wait_for_name(
+            endpoint[0], NAME_SECONDS, lambda text: click.echo(f"outrider: {text}", err=True)
+        )
     return parts.LaunchOptions(
         plan=plan,
         node=given["node"] or environment.get("SLURMD_NODENAME") or socket.gethostname(),

@@ -21,7 +21,7 @@ from typing import Final, TypeVar
 import msgspec
 
 from outrider.launcher.coordinator import Coordinator, Phase
-from outrider.launcher.launch_plan import LaunchOptions, is_own_address, spare_script
+from outrider.launcher.launch_plan import LaunchOptions, is_own_address, is_own_name, spare_script
 from outrider.launcher.messages import (
     Claim,
     FromLauncher,
@@ -319,7 +319,9 @@ class CoordinatorLink:
             return await self._listen("127.0.0.1", 0)
         host, port = endpoint
         if not is_own_address(host):
-            return None
+            if not is_own_name(host):
+                return None
+            host = self._options.address
         try:
             return await self._listen(host, port)
         except OSError:

@@ -7,7 +7,8 @@ import re
 import shlex
 import socket
 import sys
-from collections.abc import Mapping
+import time
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final, Literal
@@ -144,6 +145,25 @@ def parse_endpoint(text: str, key: str) -> tuple[str, int]:
     if match is None or not 0 <= int(match["port"] or PORT) < 65536:
         raise InputError(f"{text!r} is not HOST:PORT", key=key)
     return match["v6"] or match["host"], int(match["port"] or PORT)
+
+
+def wait_for_name(host: str, seconds: float, say: Callable[[str], None]) -> None:
+    """Wait until a host name resolves: that of a pod does only some time after the pod's start."""
+    began = time.monotonic()
+    has_said = False
+    while (waited := time.monotonic() - began) < seconds:
+        with contextlib.suppress(socket.gaierror):
+            socket.getaddrinfo(host, None, type=socket.SOCK_STREAM)
+            return
+        if waited >= 1 and not has_said:
+            has_said = True
+            say(f"waiting for the name {host} to resolve")
+        time.sleep(0.5)
+
+
+def is_own_name(host: str) -> bool:
+    """Return whether a name in a domain is this machine's, though DNS may have an old address."""
+    return "." in host and host.partition(".")[0] == socket.gethostname()
 
 
 def own_address(endpoint: tuple[str, int] | None) -> str:
