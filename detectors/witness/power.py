@@ -112,9 +112,13 @@ class PowerProbes:
             self._session = self._open()
         async with self._session.get(url, allow_redirects=False) as answer:
             answer.raise_for_status()
-            body = await answer.content.read(ANSWER_BYTES_MAX)
             if answer.status != 200:
                 raise ValueError(f"status {answer.status}")
+            body = b""
+            async for part in answer.content.iter_any():
+                body += part
+                if len(body) > ANSWER_BYTES_MAX:
+                    raise ValueError(f"the answer has more than {ANSWER_BYTES_MAX} bytes")
             return body
 
     def _open(self) -> aiohttp.ClientSession:

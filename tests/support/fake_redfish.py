@@ -1,5 +1,7 @@
 """A BMC whose answers have the form of DMTF's schemas (ComputerSystem 1.20 and its collection)."""
 
+import asyncio
+import json
 from base64 import b64encode
 from typing import Any
 
@@ -65,4 +67,12 @@ class FakeBmc:
             return web.json_response({"error": {"code": "Base.1.0.InternalError"}}, status=500)
         if self.mode == "garbage":
             return web.Response(text="<html>login</html>")
-        return web.json_response(body, headers={"OData-Version": "4.0"})
+        # A controller's answer may arrive in parts.
+        text = json.dumps(body).encode()
+        answer = web.StreamResponse(headers={"OData-Version": "4.0"})
+        answer.content_type = "application/json"
+        await answer.prepare(request)
+        await answer.write(text[:20])
+        await asyncio.sleep(0.02)
+        await answer.write_eof(text[20:])
+        return answer

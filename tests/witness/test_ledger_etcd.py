@@ -278,7 +278,9 @@ async def test_logs_in_again_when_etcd_has_forgotten_the_token(
     await commit(ledger, 1)
     ledger._etcd._login = {"Authorization": "outdated.1"}
     await commit(ledger, 2)
-    assert len(await ledger.incidents()) == 2
+    ledger._etcd._login = {}  # as after a login that failed during an election
+    await commit(ledger, 3)
+    assert len(await ledger.incidents()) == 3
     await ledger.close()
 
 
@@ -396,3 +398,24 @@ async def test_many_votes_share_a_key_and_none_outlasts_a_later_one(ledger: Etcd
     await ledger.changed(0.2)
     _, votes = await ledger.read_votes(0)
     assert {vote.key for vote in votes} == {f"k{index}" for index in range(500)} - {"k7"}
+
+
+async def test_a_refused_compaction_does_not_cost_the_lease(
+    ledger: EtcdLedger, monkeypatch
+) -> None:
+    """Newer versions of etcd let only root compact."""
+    await commit(ledger, 1)
+    call = ledger._etcd.call
+    refused = []
+
+    async def without_root(path, body):
+        if path.endswith("/compaction"):
+            refused.append(body)
+            raise LedgerError("etcdserver: permission denied")
+        return await call(path, body)
+
+    monkeypatch.setattr(ledger._etcd, "call", without_root)
+    monkeypatch.setattr("detectors.witness.ledger.etcd.COMPACT_SECONDS", -1e9)
+    monkeypatch.setattr("detectors.witness.ledger.etcd.REVISIONS_KEPT", 0)
+    assert await ledger.acquire("leader", "w1") and await ledger.acquire("leader", "w1")
+    assert refused

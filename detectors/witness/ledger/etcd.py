@@ -384,8 +384,14 @@ class EtcdLedger:
             return
         self._compacted = now
         revision = self._follower.replica.revision - REVISIONS_KEPT
-        if revision > 0:  # etcd refuses to compact the same revision twice
+        if revision <= 0:
+            return
+        try:
             await self._etcd.call("/v3/kv/compaction", {"revision": str(revision)})
+        except LedgerError as error:  # it must not cost the leader its lease
+            if "has been compacted" not in str(error):
+                advice = "set etcd's --auto-compaction-retention, and [ledger] compact = false"
+                log.warning("etcd_not_compacted", error=str(error), advice=advice)
 
 
 def _lease_value(holder: str, term: int) -> bytes:

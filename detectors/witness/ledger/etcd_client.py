@@ -20,8 +20,9 @@ from outrider.wire import UNREADABLE, JsonObject
 CALL_SECONDS = 3.0
 #: etcd refuses requests above 1.5 MiB; base64 adds a third.
 VALUE_BYTES_MAX = 1 << 20
-#: Part of etcd's answer to a token that it does not know any more.
-TOKEN_REFUSED = "invalid auth token"  # noqa: S105 - not a secret
+#: Parts of etcd's answers to a token that it does not know any more, to one from before a change of
+#: its users, and to none.
+LOGIN_NEEDED = ("invalid auth token", "revision of auth store is old", "user name is empty")
 #: A watch without any change for this long may be at a member that hangs or is cut off, seconds.
 #: Witnesses write several times a second.
 WATCH_IDLE_SECONDS = 2.0
@@ -94,7 +95,7 @@ class Etcd:
         try:
             return await self._call(path, body)
         except LedgerError as error:
-            if not self._access.user or TOKEN_REFUSED not in str(error):
+            if not self._access.user or not any(one in str(error) for one in LOGIN_NEEDED):
                 raise
         await self._log_in()
         return await self._call(path, body)
@@ -108,7 +109,12 @@ class Etcd:
                     asyncio.timeout(CALL_SECONDS),
                     self._session.post(endpoint + path, json=body, headers=self._login) as answer,
                 ):
-                    reply: JsonObject = msgspec.json.decode(await answer.read())
+                    content = await answer.read()
+                    if 400 <= answer.status < 500 and not content.lstrip().startswith(b"{"):
+                        # The gateway's own refusals, such as of a certificate with a common name.
+                        text = " ".join(content[:200].decode(errors="replace").split())
+                        content = msgspec.json.encode({"message": text})
+                    reply: JsonObject = msgspec.json.decode(content)
                     error_text = reply.get("message") or reply.get("error") or ""
                     if answer.status < 500 and answer.status != 404:
                         if answer.status >= 400:
