@@ -90,7 +90,9 @@ def incident_page(
     subject = subject_text(incident.subject)
     summary = entry.summary if entry else "unknown fault"
     stands = [] if over else list(incident.standstills.values())
-    title = f"[{'over' if over else incident.state}] {fault} {subject}: {summary}"
+    # A phone shows the first words only.
+    job = f"Job {names['job']}, " if names["job"] and not incident.subject.job else ""
+    title = f"{'Over: ' if over else ''}{summary} {job}{subject} [{fault}, {incident.state}]"
     parts = [
         *map(full_text, stands),
         *_refused_restarts(incident),
@@ -101,6 +103,7 @@ def incident_page(
         _actions(incident),
         _next_steps(incident, names),
         _warnings(incident),
+        "" if settings.runbook_link else f"Runbook: `outrider explain {fault}`",
     ]
     known = {"site": site, "incident": incident.incident, "fault": fault, **names}
     return Page(
@@ -205,7 +208,7 @@ def page_links(settings: AlertsConfig, known: dict[str, str]) -> dict[str, str]:
     bases = {
         "Incident": settings.console_url,
         "Dashboard": settings.dashboard_url,
-        "Runbook": settings.runbook_url,
+        "Runbook": settings.runbook_link,
     }
 
     def value(match: re.Match[str]) -> str:

@@ -117,11 +117,11 @@ def _route(settings: AlertsConfig) -> JsonObject:
     ]
     if settings.silent_jobs:
         pattern = "|".join(_pattern(job) for job in settings.silent_jobs)
-        routes.append({"matchers": [f'job=~"{pattern}"', 'level="job"'], "receiver": NOBODY})
+        routes.append({"matchers": [_matches("job", pattern), 'level="job"'], "receiver": NOBODY})
     for one in settings.receivers:
         matchers = [f'severity=~"{"|".join(one.severities)}"']
         if one.owners:
-            matchers.append(f'owner=~"{"|".join(re.escape(owner) for owner in one.owners)}"')
+            matchers.append(_matches("owner", "|".join(map(re.escape, one.owners))))
         routes.append({"matchers": matchers, "receiver": one.name, "continue": True})
     # Last, so that receivers may still subscribe to severity "info".
     routes.append({"matchers": ['severity=~"info|none"'], "receiver": NOBODY})
@@ -199,8 +199,28 @@ def _causes() -> list[JsonObject]:
     ]
 
 
+def _matches(label: str, pattern: str) -> str:
+    """Return a matcher. The strict parser refuses unknown escapes in its quoted value."""
+    quoted = pattern.replace("\\", "\\\\").replace('"', '\\"').replace("\n", "\\n")
+    return f'{label}=~"{quoted}"'
+
+
 def _pattern(job: str) -> str:
     return ".*".join(re.escape(part) for part in job.split("*"))
+
+
+#: Alertmanager's default text for Slack is empty, and its title a list of labels.
+_TITLE: Final = (
+    '{{ if eq .Status "resolved" }}Over: {{ end }}{{ (index .Alerts 0).Annotations.summary }}'
+    "{{ if gt (len .Alerts) 1 }} ({{ len .Alerts }} alerts){{ end }}"
+)
+_TEXT: Final = (
+    "{{ range $at, $alert := .Alerts }}{{ if lt $at 5 }}{{ with $alert.Annotations }}"
+    "{{ if $at }}{{ .summary | reReplaceAll `<` `&lt;` }}\n"
+    "{{ else }}{{ .description | reReplaceAll `<` `&lt;` }}\n"
+    "{{ with .incident_url }}<{{ . }}|Incident> {{ end }}"
+    "{{ with .runbook_url }}<{{ . }}|Runbook>{{ end }}\n{{ end }}{{ end }}{{ end }}{{ end }}"
+)
 
 
 def _receiver(one: Receiver) -> JsonObject:
@@ -209,10 +229,10 @@ def _receiver(one: Receiver) -> JsonObject:
         made["webhook_configs"] = [{"url": one.webhook_url, "send_resolved": True}]
     if one.pagerduty_key_file:
         key = {"routing_key_file": one.pagerduty_key_file, "send_resolved": True}
-        made["pagerduty_configs"] = [key]
+        made["pagerduty_configs"] = [key | {"description": _TITLE}]
     if one.slack_url_file:
         slack = {"api_url_file": one.slack_url_file, "channel": one.channel, "send_resolved": True}
-        made["slack_configs"] = [slack]
+        made["slack_configs"] = [slack | {"title": _TITLE, "fallback": _TITLE, "text": _TEXT}]
     if one.email:
         made["email_configs"] = [{"to": one.email, "send_resolved": True}]
     return made

@@ -61,8 +61,13 @@ def fault_expression(key: str) -> str:
 
 
 def runbook_url(fault: str, settings: AlertsConfig) -> str:
-    """Return the address of a fault class's runbook."""
-    return settings.runbook_url.replace("{fault}", fault)
+    """Return the address of a fault class's runbook; empty: the site has none."""
+    return settings.runbook_link.replace("{fault}", fault)
+
+
+def _runbook(fault: str, settings: AlertsConfig) -> dict[str, str]:
+    url = runbook_url(fault, settings)
+    return {"runbook_url": url} if url else {"runbook": f"outrider explain {fault}"}
 
 
 def fault_rule(entry: FaultClass, site: str, settings: AlertsConfig) -> JsonObject:
@@ -92,7 +97,7 @@ def fault_rule(entry: FaultClass, site: str, settings: AlertsConfig) -> JsonObje
             "summary": f"{entry.summary}{where}",
             "description": f"Outrider confirmed {entry.key}. Response: {entry.response}."
             f" Repair: {entry.repair}. Evidence and actions: `outrider incidents`.",
-            "runbook_url": runbook_url(entry.key, settings),
+            **_runbook(entry.key, settings),
         },
     }
 
@@ -237,7 +242,7 @@ def self_rule(
         "expr": expression,
         "for": for_,
         "labels": {"severity": severity, "level": "monitor", "cluster": site, "source": SOURCE},
-        "annotations": {"summary": summary, "runbook_url": runbook_url("monitor.blind", settings)},
+        "annotations": {"summary": summary, **_runbook("monitor.blind", settings)},
     }
 
 

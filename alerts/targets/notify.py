@@ -5,12 +5,14 @@ Needs the extra `notify`.
 
 import asyncio
 import fnmatch
+from collections.abc import Callable, Iterable
 from typing import Any, Final, Protocol, cast
 
 from alerts.page_text import Page, incident_page
 from alerts.redact import Redactor
 from alerts.secret_files import read_lines
 from alerts.sender import Attempt, no_answer
+from alerts.targets.notify_services import fitted_body, is_robot, post_to_robot, prepare
 from detectors.witness.ledger.protocol import Ledger, OutboxRow
 from outrider.config.alerts import AlertsConfig
 from outrider.config.targets import NotifyTarget
@@ -18,6 +20,8 @@ from outrider.errors import InputError
 
 #: Severity -> apprise's type of notification.
 NOTIFY_TYPES: Final = {"critical": "failure", "warning": "warning", "info": "info"}
+#: Rows of which it is remembered who has accepted them.
+_ROWS_MAX: Final = 1000
 
 
 class Notifier(Protocol):
@@ -51,9 +55,12 @@ class NotifySender:
         self._ledger = ledger
         self._site = site
         self._redactor = Redactor(settings.redact)
-        self._notifier: Notifier = (make or _apprise)()
-        for number, address in enumerate(read_lines(target.url_file), 1):
-            if not self._notifier.add(address):
+        self._make: Callable[[], Notifier] = make or _apprise
+        self._addresses = read_lines(target.url_file)
+        #: Row -> the addresses that have accepted it, while others have not.
+        self._accepted: dict[str, set[str]] = {}
+        for number, address in enumerate(self._addresses, 1):
+            if not self._make().add(address):
                 message = "is not an address that apprise supports"
                 raise InputError(message, file=target.url_file, line=number)
 
@@ -67,7 +74,7 @@ class NotifySender:
         if row.type == "test":
             title = f"Test from Outrider of {self._site}"
             page = Page(title=title, severity="info", body="This is only a test.", labels={})
-            return await self._notify(page)
+            return await self._notify(page, row.id)
         incident = await self._ledger.incident(row.incident)
         if incident is None:
             reason = "the ledger has no such incident any more"
@@ -79,21 +86,42 @@ class NotifySender:
             return _filtered(f"job {job or 'none'} is not among the target's jobs")
         if page.severity not in self._target.severities:
             return _filtered(f"severity {page.severity} is not among the target's severities")
-        return await self._notify(page)
+        return await self._notify(page, row.id)
 
-    async def _notify(self, page: Page) -> Attempt:
-        kind = "success" if page.over else NOTIFY_TYPES.get(page.severity, "warning")
+    async def _notify(self, page: Page, row: str) -> Attempt:
+        accepted = self._accepted.setdefault(row, set())
+        if len(self._accepted) > _ROWS_MAX:
+            del self._accepted[next(iter(self._accepted))]
+
+        async def send(number: int, address: str) -> str:
+            why = "" if address in accepted else await self._notify_one(page, address)
+            if not why:
+                accepted.add(address)
+            return why and f"address {number}: {why}"
+
         try:
             async with asyncio.timeout(self._target.timeout_seconds):
-                sent = await self._notifier.async_notify(
-                    body=page.text(), title=page.title, notify_type=kind
-                )
+                sends = (send(*one) for one in enumerate(self._addresses, 1))
+                refusals = list(filter(None, await asyncio.gather(*sends)))
         except TimeoutError:
             return no_answer(self._target.timeout_seconds)
-        if sent:
-            return Attempt(outcome="accepted", reason="notified", reason_code="accepted")
-        reason = "at least one address did not accept the notification"
-        return Attempt(outcome="retry", reason=reason, reason_code="unreachable")
+        if refusals:
+            return Attempt(outcome="retry", reason="; ".join(refusals), reason_code="unreachable")
+        self._accepted.pop(row, None)
+        return Attempt(outcome="accepted", reason="notified", reason_code="accepted")
+
+    async def _notify_one(self, page: Page, address: str) -> str:
+        """Return why an address did not accept a page; empty: it did."""
+        notifier = self._make()
+        notifier.add(address)
+        service = next(iter(notifier), None) if isinstance(notifier, Iterable) else None
+        body = fitted_body(page, service)
+        if is_robot(service):
+            return await post_to_robot(service, f"{page.title}\n{body}")
+        prepare(service, page)
+        kind = "success" if page.over else NOTIFY_TYPES.get(page.severity, "warning")
+        sent = await notifier.async_notify(body=body, title=page.title, notify_type=kind)
+        return "" if sent else "did not accept the notification"
 
 
 def _filtered(reason: str) -> Attempt:

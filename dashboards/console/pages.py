@@ -24,8 +24,10 @@ from detectors.witness.api.server import Pages, Refusal, Role, answer, number
 from detectors.witness.recent_state import JobHistory, JobMark
 from detectors.witness.views import JobLine, read_leader_state
 from outrider.catalogue import FAULTS
+from outrider.catalogue.codes import CodeBook
 from outrider.config.console import ConsoleSection
 from outrider.config.witness import WitnessSection
+from outrider.explain.entries import runbook
 from outrider.fleet import Fleet
 from outrider.incidents import Standstill
 from outrider.signals import Signal, SignalData, Subject, json_number
@@ -72,6 +74,12 @@ def add_console(pages: Pages) -> None:
     async def person(request: web.Request) -> web.StreamResponse:
         return answer({"person": pages.caller(request).person})
 
+    async def runbook_page(request: web.Request) -> web.StreamResponse:
+        if (entry := FAULTS.get(request.match_info["fault"])) is None:
+            raise Refusal(404, "not_found", "there is no such fault class")
+        return web.Response(text=runbook(entry, CodeBook()), content_type="text/plain")
+
+    pages.add("GET", "/console/runbooks/{fault}", runbook_page, Role.ANYONE)
     pages.add("GET", "/console/person", person, Role.ANYONE)
     pages.add("GET", "/", home, Role.ANYONE)
     pages.add("GET", "/console", home, Role.ANYONE)

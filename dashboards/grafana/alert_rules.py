@@ -9,7 +9,7 @@ import hashlib
 from collections.abc import Iterator
 from typing import Final
 
-from alerts.rules.prometheus import rule_file
+from alerts.rules.prometheus import WATCHDOG, rule_file
 from outrider.config.alerts import AlertsConfig
 from outrider.wire import JsonObject
 
@@ -105,17 +105,15 @@ def _rule(rule: JsonObject, store: str) -> JsonObject:
         "for": rule.get("for", "0s"),
         "labels": dict(rule["labels"]),
         "annotations": dict(rule["annotations"]),
-        "isPaused": False,
+        # It always fires, and Grafana would send it to its default contact point.
+        "isPaused": rule["alert"] == WATCHDOG,
     }
 
 
 def _escape(rule: JsonObject) -> JsonObject:
     """Return a rule for a provisioning file.
 
-    Grafana replaces `$NAME` by environment variables there, except in annotations.
+    Grafana replaces `$NAME` by environment variables there, except in annotations and queries.
     """
-    query, threshold = rule["data"]
-    expression = query["model"]["expr"].replace("$", "$$")
-    query = {**query, "model": {**query["model"], "expr": expression}}
     labels = {label: value.replace("$", "$$") for label, value in rule["labels"].items()}
-    return {**rule, "data": [query, threshold], "labels": labels}
+    return {**rule, "labels": labels}

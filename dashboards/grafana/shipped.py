@@ -51,7 +51,7 @@ def site_dashboards(settings: AlertsConfig) -> dict[str, JsonObject]:
 
     Without `console_url` there is no link to the console.
     """
-    runbook = settings.runbook_url.replace("{fault}", "${__data.fields.fault}")
+    runbook = (settings.runbook_link or RUNBOOK_URL).replace("{fault}", "${__data.fields.fault}")
     console = settings.console_url.partition("{")[0]
     return {
         name: _with_links(dashboard, runbook, console) for name, dashboard in dashboards().items()

@@ -157,8 +157,9 @@ class AlertsConfig(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True
     console_url: str = ""
     #: Link to a dashboard in alerts, with the same placeholders. Empty: no link.
     dashboard_url: str = ""
-    #: Link to the runbook in alerts, with the same placeholders.
-    runbook_url: str = "https://outrider.example/runbooks/{fault}"
+    #: Link to the runbook in alerts, with the same placeholders. Empty: the runbooks that the
+    #: console serves, if `console_url` is set.
+    runbook_url: str = ""
     #: URL of a dead man's switch service, which receives the alert `OutriderWatchdog` every minute
     #: and notifies you when it stops. Used in the generated `alertmanager.yml`.
     deadman: str = ""
@@ -170,6 +171,12 @@ class AlertsConfig(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True
     #: Section `global` of the generated `alertmanager.yml`, with Alertmanager's keys:
     #: `{ smtp_smarthost = "mail:25", smtp_from = "outrider@example.org" }`.
     alertmanager_global: dict[str, str | int | bool] = {}
+
+    @property
+    def runbook_link(self) -> str:
+        """The address of a runbook, with the placeholder `{fault}`; empty: there is none."""
+        site, console, _ = self.console_url.partition("#")[0].rpartition("/console")
+        return self.runbook_url or (console and f"{site}/console/runbooks/{{fault}}")
 
     def __post_init__(self) -> None:
         groups = (

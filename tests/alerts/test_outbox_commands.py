@@ -161,7 +161,7 @@ def test_page_of_every_fault_class_has_next_step(fault: str) -> None:
     assert "Next: " in page.body
     assert "{" not in page.body
     assert page.labels["alertname"] == alert_name(fault)
-    assert page.links["Runbook"].endswith(fault)
+    assert f"`outrider explain {fault}`" in page.body
 
 
 def test_page_lists_refused_action_and_approval_command() -> None:

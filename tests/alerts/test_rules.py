@@ -1,5 +1,6 @@
 """The files of `outrider rules`, checked with promtool and amtool."""
 
+import json
 import re
 import shutil
 import subprocess
@@ -10,7 +11,7 @@ from click.testing import CliRunner
 
 from alerts.commands import rules as rules_command
 from alerts.page_text import alert_name
-from alerts.rules.alertmanager_config import configuration
+from alerts.rules.alertmanager_config import _matches, _receiver, configuration
 from alerts.rules.prometheus import RECORDING, SELF, rule_file
 from alerts.rules.yaml import dump
 from alerts.targets import alertmanager
@@ -66,7 +67,7 @@ def test_every_fault_class_has_an_alert() -> None:
         rule = found[alert_name(key)]
         assert rule["labels"]["severity"] == entry.severity
         assert rule["for"]
-        assert rule["annotations"]["runbook_url"].endswith(key)
+        assert rule["annotations"]["runbook"] == f"outrider explain {key}"
 
 
 def test_rules_use_existing_metrics_only() -> None:
@@ -222,3 +223,28 @@ def test_reports_unwritable_folder_in_one_line(tmp_path: Path) -> None:
     result = CliRunner().invoke(rules_command, [str(tmp_path / "file" / "x")])
     assert result.exception is not None
     assert "cannot be written" in str(result.exception)
+
+
+@pytest.mark.real
+def test_slack_messages_have_the_page_and_its_links(tmp_path: Path) -> None:
+    receiver = _receiver(Receiver(name="r", slack_url_file="/url", channel="#gpus"))
+    annotations = {"summary": "n2 is lost.", "description": "<!here> x", "runbook_url": "http://r"}
+    data = {"status": "firing", "alerts": [{"annotations": annotations}] * 2}
+    (tmp_path / "data").write_text(json.dumps(data))
+    (tmp_path / "none.tmpl").touch()
+    title, text = (
+        run(
+            *(tool("amtool"), "template", "render", "--template.glob=none.tmpl"),
+            *("--template.data=data", f"--template.text={receiver['slack_configs'][0][key]}"),
+            cwd=tmp_path,
+        )
+        for key in ("title", "text")
+    )
+    assert title == "n2 is lost. (2 alerts)"
+    assert text.splitlines() == ["&lt;!here> x", "<http://r|Runbook>", "n2 is lost."]
+
+
+def test_matchers_are_quoted_as_the_strict_parser_wants() -> None:
+    """It reads the value as a Go string, whose escapes include those of JSON."""
+    label, _, value = _matches("owner", re.escape('team-llm "a"')).partition("=~")
+    assert label == "owner" and re.fullmatch(json.loads(value), 'team-llm "a"')

@@ -262,3 +262,9 @@ def test_skips_invalid_drill_reports(stage: ConsoleSite) -> None:
         json.loads(get(f"{stage.urls[0]}/console/api/drill?name=good")[2])["faults"][0]["fault"]
         == "kill"
     )
+
+
+def test_serves_the_runbooks_that_pages_link_to(stage: ConsoleSite) -> None:
+    status, _, body = get(f"{stage.urls[0]}/console/runbooks/node.lost", None)
+    assert status == 200 and body.startswith(b"# node.lost")
+    assert get(f"{stage.urls[0]}/console/runbooks/nothing", None)[0] == 404

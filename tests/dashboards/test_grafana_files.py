@@ -51,7 +51,8 @@ def test_contains_every_alert_with_runbook() -> None:
     assert all(len(rule["uid"]) <= 40 for rule in RULES)
     for rule in RULES:
         if rule["labels"].get("fault"):
-            assert rule["annotations"]["runbook_url"].endswith(rule["labels"]["fault"])
+            assert rule["annotations"]["runbook"].endswith(rule["labels"]["fault"])
+    assert [rule["title"] for rule in RULES if rule["isPaused"]] == ["OutriderWatchdog"]
 
 
 def test_escapes_dollars_except_in_annotations() -> None:

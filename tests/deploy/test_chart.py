@@ -163,3 +163,55 @@ def test_prometheus_rules_of_the_chart_are_the_generated_ones(tmp_path: Path) ->
 def test_wrong_values_are_named(values: dict[str, Any], message: str) -> None:
     with pytest.raises(Exception, match=message):
         render(values)
+
+
+def test_the_sites_configuration_adds_keys_to_the_charts_tables() -> None:
+    config = """[ledger]  # mine
+user = "outrider"
+password_file = "/etc/outrider-own/etcd/password"
+[policy]
+restarts_per_hour = 3
+[ agent ]
+users = [
+  1000,
+]
+[[alerts.alertmanagers]]
+name = "a"
+"""
+    objects = render({"config": config, "ownSecrets": ["etcd"]})
+    found = tomllib.loads(settings(objects))
+    assert found["ledger"].keys() == {"path", "user", "password_file"}
+    assert (found["agent"]["users"], found["policy"]) == ([1000], {"restarts_per_hour": 3})
+    assert found["alerts"]["alertmanagers"] == [{"name": "a"}]
+    (witness,) = [one for one in objects if one["kind"] == "StatefulSet"]
+    assert validate(witness, "1.34", strict=True) and "/etc/outrider-own/etcd" in str(witness)
+
+
+def test_agents_run_on_the_nodes_of_any_label_selector() -> None:
+    selector = "a/b.c=1, d==2,e != 3,f,!g,h in (4, 5),input notin (6)"
+    (agents,) = [
+        one for one in render({"nodes": {"selector": selector}}) if one["kind"] == "DaemonSet"
+    ]
+    affinity = agents["spec"]["template"]["spec"]["affinity"]["nodeAffinity"]
+    (term,) = affinity["requiredDuringSchedulingIgnoredDuringExecution"]["nodeSelectorTerms"]
+    assert [
+        (one["key"], one["operator"], *one.get("values", ())) for one in term["matchExpressions"]
+    ] == [
+        ("a/b.c", "In", "1"),
+        ("d", "In", "2"),
+        ("e", "NotIn", "3"),
+        ("f", "Exists"),
+        ("g", "DoesNotExist"),
+        ("h", "In", "4", "5"),
+        ("input", "NotIn", "6"),
+    ]
+
+
+def test_alerts_of_the_rules_have_the_sites_name() -> None:
+    (rules,) = [
+        one for one in render(ALL | {"site": {"name": "eu-1"}}) if one["kind"] == "PrometheusRule"
+    ]
+    alerts = [
+        rule for group in rules["spec"]["groups"] for rule in group["rules"] if "alert" in rule
+    ]
+    assert {rule["labels"]["cluster"] for rule in alerts} == {"eu-1"}

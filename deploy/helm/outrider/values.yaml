@@ -63,8 +63,13 @@ jobs:
 repairs:
   enabled: false
 
-# More of outrider.toml: [policy], [[alerts.alertmanagers]], [[alerts.targets]] and so on.
+# More of outrider.toml: [policy], [[alerts.alertmanagers]], [[alerts.targets]] and so on. Keys under
+# [ledger], [agent] or another table that the chart writes are added to that table.
 config: ""
+
+# Secrets of your own with the files that `config` names, such as an etcd's password and certificates.
+# The keys of each are in /etc/outrider-own/NAME/ in the pods of witnesses and deliverers.
+ownSecrets: []
 
 monitoring:
   # The following need the Prometheus operator.

@@ -134,7 +134,7 @@ groups:
         annotations:
           summary: "A GPU no longer answers on the PCIe bus.{{ range $k, $v := $labels }}{{ if eq $k \"node\" }} node {{ $v }}{{ end }}{{ if eq $k \"gpu\" }} gpu {{ $v }}{{ end }}{{ if eq $k \"nic\" }} nic {{ $v }}{{ end }}{{ if eq $k \"switch\" }} switch {{ $v }}{{ end }}{{ if eq $k \"job\" }} job {{ $v }}{{ end }}{{ end }}"
           description: "Outrider confirmed gpu.fallen_off_bus. Response: restart. Repair: reboot_node. Evidence and actions: `outrider incidents`."
-          runbook_url: "https://outrider.example/runbooks/gpu.fallen_off_bus"
+          runbook: "outrider explain gpu.fallen_off_bus"
       - alert: "OutriderGpuEccUncontained"
         expr: "max by (node, gpu, nic, switch, job) (outrider_incident_open{fault=\"gpu.ecc_uncontained\"}) > 0"
         for: "1m"
@@ -148,7 +148,7 @@ groups:
         annotations:
           summary: "The GPU had an uncorrectable memory error and could not contain it.{{ range $k, $v := $labels }}{{ if eq $k \"node\" }} node {{ $v }}{{ end }}{{ if eq $k \"gpu\" }} gpu {{ $v }}{{ end }}{{ if eq $k \"nic\" }} nic {{ $v }}{{ end }}{{ if eq $k \"switch\" }} switch {{ $v }}{{ end }}{{ if eq $k \"job\" }} job {{ $v }}{{ end }}{{ end }}"
           description: "Outrider confirmed gpu.ecc_uncontained. Response: restart. Repair: reset_gpu. Evidence and actions: `outrider incidents`."
-          runbook_url: "https://outrider.example/runbooks/gpu.ecc_uncontained"
+          runbook: "outrider explain gpu.ecc_uncontained"
       - alert: "OutriderGpuEccContained"
         expr: "max by (node, gpu, nic, switch, job) (outrider_incident_open{fault=\"gpu.ecc_contained\"}) > 0"
         for: "1m"
@@ -162,7 +162,7 @@ groups:
         annotations:
           summary: "The GPU had an uncorrectable memory error that ends the process it hits.{{ range $k, $v := $labels }}{{ if eq $k \"node\" }} node {{ $v }}{{ end }}{{ if eq $k \"gpu\" }} gpu {{ $v }}{{ end }}{{ if eq $k \"nic\" }} nic {{ $v }}{{ end }}{{ if eq $k \"switch\" }} switch {{ $v }}{{ end }}{{ if eq $k \"job\" }} job {{ $v }}{{ end }}{{ end }}"
           description: "Outrider confirmed gpu.ecc_contained. Response: restart. Repair: reset_gpu. Evidence and actions: `outrider incidents`."
-          runbook_url: "https://outrider.example/runbooks/gpu.ecc_contained"
+          runbook: "outrider explain gpu.ecc_contained"
       - alert: "OutriderGpuEccCorrected"
         expr: "max by (node, gpu, nic, switch, job) (outrider_incident_open{fault=\"gpu.ecc_corrected\"}) > 0"
         for: "2m"
@@ -176,7 +176,7 @@ groups:
         annotations:
           summary: "A GPU corrects far more memory errors than its peers.{{ range $k, $v := $labels }}{{ if eq $k \"node\" }} node {{ $v }}{{ end }}{{ if eq $k \"gpu\" }} gpu {{ $v }}{{ end }}{{ if eq $k \"nic\" }} nic {{ $v }}{{ end }}{{ if eq $k \"switch\" }} switch {{ $v }}{{ end }}{{ if eq $k \"job\" }} job {{ $v }}{{ end }}{{ end }}"
           description: "Outrider confirmed gpu.ecc_corrected. Response: drain. Repair: replace_part. Evidence and actions: `outrider incidents`."
-          runbook_url: "https://outrider.example/runbooks/gpu.ecc_corrected"
+          runbook: "outrider explain gpu.ecc_corrected"
       - alert: "OutriderGpuRowRemapPending"
         expr: "max by (node, gpu, nic, switch, job) (outrider_incident_open{fault=\"gpu.row_remap_pending\"}) > 0"
         for: "2m"
@@ -190,7 +190,7 @@ groups:
         annotations:
           summary: "A faulty GPU memory row will be remapped at the next reset.{{ range $k, $v := $labels }}{{ if eq $k \"node\" }} node {{ $v }}{{ end }}{{ if eq $k \"gpu\" }} gpu {{ $v }}{{ end }}{{ if eq $k \"nic\" }} nic {{ $v }}{{ end }}{{ if eq $k \"switch\" }} switch {{ $v }}{{ end }}{{ if eq $k \"job\" }} job {{ $v }}{{ end }}{{ end }}"
           description: "Outrider confirmed gpu.row_remap_pending. Response: drain. Repair: reset_gpu. Evidence and actions: `outrider incidents`."
-          runbook_url: "https://outrider.example/runbooks/gpu.row_remap_pending"
+          runbook: "outrider explain gpu.row_remap_pending"
       - alert: "OutriderGpuRowRemapFailed"
         expr: "max by (node, gpu, nic, switch, job) (outrider_incident_open{fault=\"gpu.row_remap_failed\"}) > 0"
         for: "1m"
@@ -204,7 +204,7 @@ groups:
         annotations:
           summary: "A faulty GPU memory row could not be remapped.{{ range $k, $v := $labels }}{{ if eq $k \"node\" }} node {{ $v }}{{ end }}{{ if eq $k \"gpu\" }} gpu {{ $v }}{{ end }}{{ if eq $k \"nic\" }} nic {{ $v }}{{ end }}{{ if eq $k \"switch\" }} switch {{ $v }}{{ end }}{{ if eq $k \"job\" }} job {{ $v }}{{ end }}{{ end }}"
           description: "Outrider confirmed gpu.row_remap_failed. Response: drain. Repair: replace_part. Evidence and actions: `outrider incidents`."
-          runbook_url: "https://outrider.example/runbooks/gpu.row_remap_failed"
+          runbook: "outrider explain gpu.row_remap_failed"
       - alert: "OutriderGpuNvlink"
         expr: "max by (node, gpu, nic, switch, job) (outrider_incident_open{fault=\"gpu.nvlink\"}) > 0"
         for: "1m"
@@ -218,7 +218,7 @@ groups:
         annotations:
           summary: "An NVLink between two GPUs, or to a switch, failed.{{ range $k, $v := $labels }}{{ if eq $k \"node\" }} node {{ $v }}{{ end }}{{ if eq $k \"gpu\" }} gpu {{ $v }}{{ end }}{{ if eq $k \"nic\" }} nic {{ $v }}{{ end }}{{ if eq $k \"switch\" }} switch {{ $v }}{{ end }}{{ if eq $k \"job\" }} job {{ $v }}{{ end }}{{ end }}"
           description: "Outrider confirmed gpu.nvlink. Response: restart. Repair: check_link. Evidence and actions: `outrider incidents`."
-          runbook_url: "https://outrider.example/runbooks/gpu.nvlink"
+          runbook: "outrider explain gpu.nvlink"
       - alert: "OutriderGpuGspHang"
         expr: "max by (node, gpu, nic, switch, job) (outrider_incident_open{fault=\"gpu.gsp_hang\"}) > 0"
         for: "1m"
@@ -232,7 +232,7 @@ groups:
         annotations:
           summary: "One of the GPU's own processors (GSP or PMU) does not answer the driver.{{ range $k, $v := $labels }}{{ if eq $k \"node\" }} node {{ $v }}{{ end }}{{ if eq $k \"gpu\" }} gpu {{ $v }}{{ end }}{{ if eq $k \"nic\" }} nic {{ $v }}{{ end }}{{ if eq $k \"switch\" }} switch {{ $v }}{{ end }}{{ if eq $k \"job\" }} job {{ $v }}{{ end }}{{ end }}"
           description: "Outrider confirmed gpu.gsp_hang. Response: restart. Repair: reset_gpu. Evidence and actions: `outrider incidents`."
-          runbook_url: "https://outrider.example/runbooks/gpu.gsp_hang"
+          runbook: "outrider explain gpu.gsp_hang"
       - alert: "OutriderGpuDriverHang"
         expr: "max by (node, gpu, nic, switch, job) (outrider_incident_open{fault=\"gpu.driver_hang\"}) > 0"
         for: "1m"
@@ -246,7 +246,7 @@ groups:
         annotations:
           summary: "Calls into the GPU driver do not return.{{ range $k, $v := $labels }}{{ if eq $k \"node\" }} node {{ $v }}{{ end }}{{ if eq $k \"gpu\" }} gpu {{ $v }}{{ end }}{{ if eq $k \"nic\" }} nic {{ $v }}{{ end }}{{ if eq $k \"switch\" }} switch {{ $v }}{{ end }}{{ if eq $k \"job\" }} job {{ $v }}{{ end }}{{ end }}"
           description: "Outrider confirmed gpu.driver_hang. Response: restart. Repair: reboot_node. Evidence and actions: `outrider incidents`."
-          runbook_url: "https://outrider.example/runbooks/gpu.driver_hang"
+          runbook: "outrider explain gpu.driver_hang"
       - alert: "OutriderGpuMissing"
         expr: "max by (node, gpu, nic, switch, job) (outrider_incident_open{fault=\"gpu.missing\"}) > 0"
         for: "1m"
@@ -260,7 +260,7 @@ groups:
         annotations:
           summary: "A node has fewer usable GPUs than expected.{{ range $k, $v := $labels }}{{ if eq $k \"node\" }} node {{ $v }}{{ end }}{{ if eq $k \"gpu\" }} gpu {{ $v }}{{ end }}{{ if eq $k \"nic\" }} nic {{ $v }}{{ end }}{{ if eq $k \"switch\" }} switch {{ $v }}{{ end }}{{ if eq $k \"job\" }} job {{ $v }}{{ end }}{{ end }}"
           description: "Outrider confirmed gpu.missing. Response: drain. Repair: reboot_node. Evidence and actions: `outrider incidents`."
-          runbook_url: "https://outrider.example/runbooks/gpu.missing"
+          runbook: "outrider explain gpu.missing"
       - alert: "OutriderGpuThermal"
         expr: "max by (node, gpu, nic, switch, job) (outrider_incident_open{fault=\"gpu.thermal\"}) > 0"
         for: "2m"
@@ -274,7 +274,7 @@ groups:
         annotations:
           summary: "A GPU is throttled by heat or lack of power.{{ range $k, $v := $labels }}{{ if eq $k \"node\" }} node {{ $v }}{{ end }}{{ if eq $k \"gpu\" }} gpu {{ $v }}{{ end }}{{ if eq $k \"nic\" }} nic {{ $v }}{{ end }}{{ if eq $k \"switch\" }} switch {{ $v }}{{ end }}{{ if eq $k \"job\" }} job {{ $v }}{{ end }}{{ end }}"
           description: "Outrider confirmed gpu.thermal. Response: drain. Repair: replace_part. Evidence and actions: `outrider incidents`."
-          runbook_url: "https://outrider.example/runbooks/gpu.thermal"
+          runbook: "outrider explain gpu.thermal"
       - alert: "OutriderGpuSlow"
         expr: "max by (node, gpu, nic, switch, job) (outrider_incident_open{fault=\"gpu.slow\"}) > 0"
         for: "2m"
@@ -288,7 +288,7 @@ groups:
         annotations:
           summary: "A GPU is slower than its peers, but not throttled by heat.{{ range $k, $v := $labels }}{{ if eq $k \"node\" }} node {{ $v }}{{ end }}{{ if eq $k \"gpu\" }} gpu {{ $v }}{{ end }}{{ if eq $k \"nic\" }} nic {{ $v }}{{ end }}{{ if eq $k \"switch\" }} switch {{ $v }}{{ end }}{{ if eq $k \"job\" }} job {{ $v }}{{ end }}{{ end }}"
           description: "Outrider confirmed gpu.slow. Response: drain. Repair: investigate. Evidence and actions: `outrider incidents`."
-          runbook_url: "https://outrider.example/runbooks/gpu.slow"
+          runbook: "outrider explain gpu.slow"
       - alert: "OutriderGpuOther"
         expr: "max by (node, gpu, nic, switch, job) (outrider_incident_open{fault=\"gpu.other\"}) > 0"
         for: "2m"
@@ -302,7 +302,7 @@ groups:
         annotations:
           summary: "The driver reported another GPU error.{{ range $k, $v := $labels }}{{ if eq $k \"node\" }} node {{ $v }}{{ end }}{{ if eq $k \"gpu\" }} gpu {{ $v }}{{ end }}{{ if eq $k \"nic\" }} nic {{ $v }}{{ end }}{{ if eq $k \"switch\" }} switch {{ $v }}{{ end }}{{ if eq $k \"job\" }} job {{ $v }}{{ end }}{{ end }}"
           description: "Outrider confirmed gpu.other. Response: page. Repair: investigate. Evidence and actions: `outrider incidents`."
-          runbook_url: "https://outrider.example/runbooks/gpu.other"
+          runbook: "outrider explain gpu.other"
       - alert: "OutriderGpuSdc"
         expr: "max by (node, gpu, nic, switch, job) (outrider_incident_open{fault=\"gpu.sdc\"}) > 0"
         for: "1m"
@@ -316,7 +316,7 @@ groups:
         annotations:
           summary: "A GPU computes wrong results without reporting errors.{{ range $k, $v := $labels }}{{ if eq $k \"node\" }} node {{ $v }}{{ end }}{{ if eq $k \"gpu\" }} gpu {{ $v }}{{ end }}{{ if eq $k \"nic\" }} nic {{ $v }}{{ end }}{{ if eq $k \"switch\" }} switch {{ $v }}{{ end }}{{ if eq $k \"job\" }} job {{ $v }}{{ end }}{{ end }}"
           description: "Outrider confirmed gpu.sdc. Response: drain. Repair: investigate. Evidence and actions: `outrider incidents`."
-          runbook_url: "https://outrider.example/runbooks/gpu.sdc"
+          runbook: "outrider explain gpu.sdc"
       - alert: "OutriderNodeLost"
         expr: "max by (node, gpu, nic, switch, job) (outrider_incident_open{fault=\"node.lost\"}) > 0"
         for: "1m"
@@ -330,7 +330,7 @@ groups:
         annotations:
           summary: "A node is lost: no heartbeat, not reachable, and its ranks have failed.{{ range $k, $v := $labels }}{{ if eq $k \"node\" }} node {{ $v }}{{ end }}{{ if eq $k \"gpu\" }} gpu {{ $v }}{{ end }}{{ if eq $k \"nic\" }} nic {{ $v }}{{ end }}{{ if eq $k \"switch\" }} switch {{ $v }}{{ end }}{{ if eq $k \"job\" }} job {{ $v }}{{ end }}{{ end }}"
           description: "Outrider confirmed node.lost. Response: restart. Repair: investigate. Evidence and actions: `outrider incidents`."
-          runbook_url: "https://outrider.example/runbooks/node.lost"
+          runbook: "outrider explain node.lost"
       - alert: "OutriderNodePanic"
         expr: "max by (node, gpu, nic, switch, job) (outrider_incident_open{fault=\"node.panic\"}) > 0"
         for: "1m"
@@ -344,7 +344,7 @@ groups:
         annotations:
           summary: "The kernel of a node panicked.{{ range $k, $v := $labels }}{{ if eq $k \"node\" }} node {{ $v }}{{ end }}{{ if eq $k \"gpu\" }} gpu {{ $v }}{{ end }}{{ if eq $k \"nic\" }} nic {{ $v }}{{ end }}{{ if eq $k \"switch\" }} switch {{ $v }}{{ end }}{{ if eq $k \"job\" }} job {{ $v }}{{ end }}{{ end }}"
           description: "Outrider confirmed node.panic. Response: restart. Repair: investigate. Evidence and actions: `outrider incidents`."
-          runbook_url: "https://outrider.example/runbooks/node.panic"
+          runbook: "outrider explain node.panic"
       - alert: "OutriderNodeMemory"
         expr: "max by (node, gpu, nic, switch, job) (outrider_incident_open{fault=\"node.memory\"}) > 0"
         for: "1m"
@@ -358,7 +358,7 @@ groups:
         annotations:
           summary: "A node's main memory or CPU reports errors.{{ range $k, $v := $labels }}{{ if eq $k \"node\" }} node {{ $v }}{{ end }}{{ if eq $k \"gpu\" }} gpu {{ $v }}{{ end }}{{ if eq $k \"nic\" }} nic {{ $v }}{{ end }}{{ if eq $k \"switch\" }} switch {{ $v }}{{ end }}{{ if eq $k \"job\" }} job {{ $v }}{{ end }}{{ end }}"
           description: "Outrider confirmed node.memory. Response: drain. Repair: replace_part. Evidence and actions: `outrider incidents`."
-          runbook_url: "https://outrider.example/runbooks/node.memory"
+          runbook: "outrider explain node.memory"
       - alert: "OutriderNodeReboot"
         expr: "max by (node, gpu, nic, switch, job) (outrider_incident_open{fault=\"node.reboot\"}) > 0"
         for: "1m"
@@ -372,7 +372,7 @@ groups:
         annotations:
           summary: "A node rebooted while a job was running on it.{{ range $k, $v := $labels }}{{ if eq $k \"node\" }} node {{ $v }}{{ end }}{{ if eq $k \"gpu\" }} gpu {{ $v }}{{ end }}{{ if eq $k \"nic\" }} nic {{ $v }}{{ end }}{{ if eq $k \"switch\" }} switch {{ $v }}{{ end }}{{ if eq $k \"job\" }} job {{ $v }}{{ end }}{{ end }}"
           description: "Outrider confirmed node.reboot. Response: restart. Repair: investigate. Evidence and actions: `outrider incidents`."
-          runbook_url: "https://outrider.example/runbooks/node.reboot"
+          runbook: "outrider explain node.reboot"
       - alert: "OutriderNodeReclaim"
         expr: "max by (node, gpu, nic, switch, job) (outrider_incident_open{fault=\"node.reclaim\"}) > 0"
         for: "2m"
@@ -386,7 +386,7 @@ groups:
         annotations:
           summary: "The cloud provider is about to reclaim the node.{{ range $k, $v := $labels }}{{ if eq $k \"node\" }} node {{ $v }}{{ end }}{{ if eq $k \"gpu\" }} gpu {{ $v }}{{ end }}{{ if eq $k \"nic\" }} nic {{ $v }}{{ end }}{{ if eq $k \"switch\" }} switch {{ $v }}{{ end }}{{ if eq $k \"job\" }} job {{ $v }}{{ end }}{{ end }}"
           description: "Outrider confirmed node.reclaim. Response: drain. Repair: none. Evidence and actions: `outrider incidents`."
-          runbook_url: "https://outrider.example/runbooks/node.reclaim"
+          runbook: "outrider explain node.reclaim"
       - alert: "OutriderNodeHung"
         expr: "max by (node, gpu, nic, switch, job) (outrider_incident_open{fault=\"node.hung\"}) > 0"
         for: "1m"
@@ -400,7 +400,7 @@ groups:
         annotations:
           summary: "A node hangs: its kernel answers, but its processes do not, and its job makes no progress.{{ range $k, $v := $labels }}{{ if eq $k \"node\" }} node {{ $v }}{{ end }}{{ if eq $k \"gpu\" }} gpu {{ $v }}{{ end }}{{ if eq $k \"nic\" }} nic {{ $v }}{{ end }}{{ if eq $k \"switch\" }} switch {{ $v }}{{ end }}{{ if eq $k \"job\" }} job {{ $v }}{{ end }}{{ end }}"
           description: "Outrider confirmed node.hung. Response: restart. Repair: reboot_node. Evidence and actions: `outrider incidents`."
-          runbook_url: "https://outrider.example/runbooks/node.hung"
+          runbook: "outrider explain node.hung"
       - alert: "OutriderNodeUnstable"
         expr: "max by (node, gpu, nic, switch, job) (outrider_incident_open{fault=\"node.unstable\"}) > 0"
         for: "2m"
@@ -414,7 +414,7 @@ groups:
         annotations:
           summary: "A node repeatedly loses contact and returns.{{ range $k, $v := $labels }}{{ if eq $k \"node\" }} node {{ $v }}{{ end }}{{ if eq $k \"gpu\" }} gpu {{ $v }}{{ end }}{{ if eq $k \"nic\" }} nic {{ $v }}{{ end }}{{ if eq $k \"switch\" }} switch {{ $v }}{{ end }}{{ if eq $k \"job\" }} job {{ $v }}{{ end }}{{ end }}"
           description: "Outrider confirmed node.unstable. Response: page. Repair: investigate. Evidence and actions: `outrider incidents`."
-          runbook_url: "https://outrider.example/runbooks/node.unstable"
+          runbook: "outrider explain node.unstable"
       - alert: "OutriderAgentLost"
         expr: "max by (node, gpu, nic, switch, job) (outrider_incident_open{fault=\"agent.lost\"}) > 0"
         for: "2m"
@@ -428,7 +428,7 @@ groups:
         annotations:
           summary: "Outrider's agent on a node is down. The node and its job are running.{{ range $k, $v := $labels }}{{ if eq $k \"node\" }} node {{ $v }}{{ end }}{{ if eq $k \"gpu\" }} gpu {{ $v }}{{ end }}{{ if eq $k \"nic\" }} nic {{ $v }}{{ end }}{{ if eq $k \"switch\" }} switch {{ $v }}{{ end }}{{ if eq $k \"job\" }} job {{ $v }}{{ end }}{{ end }}"
           description: "Outrider confirmed agent.lost. Response: page. Repair: none. Evidence and actions: `outrider incidents`."
-          runbook_url: "https://outrider.example/runbooks/agent.lost"
+          runbook: "outrider explain agent.lost"
       - alert: "OutriderPathBroken"
         expr: "max by (node, gpu, nic, switch, job) (outrider_incident_open{fault=\"path.broken\"}) > 0"
         for: "2m"
@@ -442,7 +442,7 @@ groups:
         annotations:
           summary: "Some witnesses cannot reach a node that is running.{{ range $k, $v := $labels }}{{ if eq $k \"node\" }} node {{ $v }}{{ end }}{{ if eq $k \"gpu\" }} gpu {{ $v }}{{ end }}{{ if eq $k \"nic\" }} nic {{ $v }}{{ end }}{{ if eq $k \"switch\" }} switch {{ $v }}{{ end }}{{ if eq $k \"job\" }} job {{ $v }}{{ end }}{{ end }}"
           description: "Outrider confirmed path.broken. Response: page. Repair: check_link. Evidence and actions: `outrider incidents`."
-          runbook_url: "https://outrider.example/runbooks/path.broken"
+          runbook: "outrider explain path.broken"
       - alert: "OutriderNicDown"
         expr: "max by (node, gpu, nic, switch, job) (outrider_incident_open{fault=\"nic.down\"}) > 0"
         for: "1m"
@@ -456,7 +456,7 @@ groups:
         annotations:
           summary: "A network port that a job uses is down.{{ range $k, $v := $labels }}{{ if eq $k \"node\" }} node {{ $v }}{{ end }}{{ if eq $k \"gpu\" }} gpu {{ $v }}{{ end }}{{ if eq $k \"nic\" }} nic {{ $v }}{{ end }}{{ if eq $k \"switch\" }} switch {{ $v }}{{ end }}{{ if eq $k \"job\" }} job {{ $v }}{{ end }}{{ end }}"
           description: "Outrider confirmed nic.down. Response: restart. Repair: check_link. Evidence and actions: `outrider incidents`."
-          runbook_url: "https://outrider.example/runbooks/nic.down"
+          runbook: "outrider explain nic.down"
       - alert: "OutriderNicDegraded"
         expr: "max by (node, gpu, nic, switch, job) (outrider_incident_open{fault=\"nic.degraded\"}) > 0"
         for: "2m"
@@ -470,7 +470,7 @@ groups:
         annotations:
           summary: "A network card is slow or reports errors.{{ range $k, $v := $labels }}{{ if eq $k \"node\" }} node {{ $v }}{{ end }}{{ if eq $k \"gpu\" }} gpu {{ $v }}{{ end }}{{ if eq $k \"nic\" }} nic {{ $v }}{{ end }}{{ if eq $k \"switch\" }} switch {{ $v }}{{ end }}{{ if eq $k \"job\" }} job {{ $v }}{{ end }}{{ end }}"
           description: "Outrider confirmed nic.degraded. Response: page. Repair: check_link. Evidence and actions: `outrider incidents`."
-          runbook_url: "https://outrider.example/runbooks/nic.degraded"
+          runbook: "outrider explain nic.degraded"
       - alert: "OutriderNicCongestion"
         expr: "max by (node, gpu, nic, switch, job) (outrider_incident_open{fault=\"nic.congestion\"}) > 0"
         for: "2m"
@@ -484,7 +484,7 @@ groups:
         annotations:
           summary: "A host that cannot receive fast enough slows down its peers.{{ range $k, $v := $labels }}{{ if eq $k \"node\" }} node {{ $v }}{{ end }}{{ if eq $k \"gpu\" }} gpu {{ $v }}{{ end }}{{ if eq $k \"nic\" }} nic {{ $v }}{{ end }}{{ if eq $k \"switch\" }} switch {{ $v }}{{ end }}{{ if eq $k \"job\" }} job {{ $v }}{{ end }}{{ end }}"
           description: "Outrider confirmed nic.congestion. Response: page. Repair: investigate. Evidence and actions: `outrider incidents`."
-          runbook_url: "https://outrider.example/runbooks/nic.congestion"
+          runbook: "outrider explain nic.congestion"
       - alert: "OutriderLinkFlapping"
         expr: "max by (node, gpu, nic, switch, job) (outrider_incident_open{fault=\"link.flapping\"}) > 0"
         for: "2m"
@@ -498,7 +498,7 @@ groups:
         annotations:
           summary: "A network link repeatedly goes down and up.{{ range $k, $v := $labels }}{{ if eq $k \"node\" }} node {{ $v }}{{ end }}{{ if eq $k \"gpu\" }} gpu {{ $v }}{{ end }}{{ if eq $k \"nic\" }} nic {{ $v }}{{ end }}{{ if eq $k \"switch\" }} switch {{ $v }}{{ end }}{{ if eq $k \"job\" }} job {{ $v }}{{ end }}{{ end }}"
           description: "Outrider confirmed link.flapping. Response: page. Repair: check_link. Evidence and actions: `outrider incidents`."
-          runbook_url: "https://outrider.example/runbooks/link.flapping"
+          runbook: "outrider explain link.flapping"
       - alert: "OutriderLinkErrors"
         expr: "max by (node, gpu, nic, switch, job) (outrider_incident_open{fault=\"link.errors\"}) > 0"
         for: "2m"
@@ -512,7 +512,7 @@ groups:
         annotations:
           summary: "A network link has transmission errors.{{ range $k, $v := $labels }}{{ if eq $k \"node\" }} node {{ $v }}{{ end }}{{ if eq $k \"gpu\" }} gpu {{ $v }}{{ end }}{{ if eq $k \"nic\" }} nic {{ $v }}{{ end }}{{ if eq $k \"switch\" }} switch {{ $v }}{{ end }}{{ if eq $k \"job\" }} job {{ $v }}{{ end }}{{ end }}"
           description: "Outrider confirmed link.errors. Response: page. Repair: check_link. Evidence and actions: `outrider incidents`."
-          runbook_url: "https://outrider.example/runbooks/link.errors"
+          runbook: "outrider explain link.errors"
       - alert: "OutriderSwitchDown"
         expr: "max by (node, gpu, nic, switch, job) (outrider_incident_open{fault=\"switch.down\"}) > 0"
         for: "1m"
@@ -526,7 +526,7 @@ groups:
         annotations:
           summary: "A switch is down: all ports connected to it lost their link.{{ range $k, $v := $labels }}{{ if eq $k \"node\" }} node {{ $v }}{{ end }}{{ if eq $k \"gpu\" }} gpu {{ $v }}{{ end }}{{ if eq $k \"nic\" }} nic {{ $v }}{{ end }}{{ if eq $k \"switch\" }} switch {{ $v }}{{ end }}{{ if eq $k \"job\" }} job {{ $v }}{{ end }}{{ end }}"
           description: "Outrider confirmed switch.down. Response: page. Repair: investigate. Evidence and actions: `outrider incidents`."
-          runbook_url: "https://outrider.example/runbooks/switch.down"
+          runbook: "outrider explain switch.down"
       - alert: "OutriderDomainLost"
         expr: "max by (node, gpu, nic, switch, job) (outrider_incident_open{fault=\"domain.lost\"}) > 0"
         for: "1m"
@@ -540,7 +540,7 @@ groups:
         annotations:
           summary: "A whole rack or other failure domain lost contact.{{ range $k, $v := $labels }}{{ if eq $k \"node\" }} node {{ $v }}{{ end }}{{ if eq $k \"gpu\" }} gpu {{ $v }}{{ end }}{{ if eq $k \"nic\" }} nic {{ $v }}{{ end }}{{ if eq $k \"switch\" }} switch {{ $v }}{{ end }}{{ if eq $k \"job\" }} job {{ $v }}{{ end }}{{ end }}"
           description: "Outrider confirmed domain.lost. Response: page. Repair: investigate. Evidence and actions: `outrider incidents`."
-          runbook_url: "https://outrider.example/runbooks/domain.lost"
+          runbook: "outrider explain domain.lost"
       - alert: "OutriderStorageHang"
         expr: "max by (node, gpu, nic, switch, job) (outrider_incident_open{fault=\"storage.hang\"}) > 0"
         for: "1m"
@@ -554,7 +554,7 @@ groups:
         annotations:
           summary: "A file system does not answer.{{ range $k, $v := $labels }}{{ if eq $k \"node\" }} node {{ $v }}{{ end }}{{ if eq $k \"gpu\" }} gpu {{ $v }}{{ end }}{{ if eq $k \"nic\" }} nic {{ $v }}{{ end }}{{ if eq $k \"switch\" }} switch {{ $v }}{{ end }}{{ if eq $k \"job\" }} job {{ $v }}{{ end }}{{ end }}"
           description: "Outrider confirmed storage.hang. Response: restart. Repair: fix_storage. Evidence and actions: `outrider incidents`."
-          runbook_url: "https://outrider.example/runbooks/storage.hang"
+          runbook: "outrider explain storage.hang"
       - alert: "OutriderStorageFull"
         expr: "max by (node, gpu, nic, switch, job) (outrider_incident_open{fault=\"storage.full\"}) > 0"
         for: "2m"
@@ -568,7 +568,7 @@ groups:
         annotations:
           summary: "A file system is full.{{ range $k, $v := $labels }}{{ if eq $k \"node\" }} node {{ $v }}{{ end }}{{ if eq $k \"gpu\" }} gpu {{ $v }}{{ end }}{{ if eq $k \"nic\" }} nic {{ $v }}{{ end }}{{ if eq $k \"switch\" }} switch {{ $v }}{{ end }}{{ if eq $k \"job\" }} job {{ $v }}{{ end }}{{ end }}"
           description: "Outrider confirmed storage.full. Response: page. Repair: fix_storage. Evidence and actions: `outrider incidents`."
-          runbook_url: "https://outrider.example/runbooks/storage.full"
+          runbook: "outrider explain storage.full"
       - alert: "OutriderStorageErrors"
         expr: "max by (node, gpu, nic, switch, job) (outrider_incident_open{fault=\"storage.errors\"}) > 0"
         for: "2m"
@@ -582,7 +582,7 @@ groups:
         annotations:
           summary: "A disk or local file system of a node reports errors.{{ range $k, $v := $labels }}{{ if eq $k \"node\" }} node {{ $v }}{{ end }}{{ if eq $k \"gpu\" }} gpu {{ $v }}{{ end }}{{ if eq $k \"nic\" }} nic {{ $v }}{{ end }}{{ if eq $k \"switch\" }} switch {{ $v }}{{ end }}{{ if eq $k \"job\" }} job {{ $v }}{{ end }}{{ end }}"
           description: "Outrider confirmed storage.errors. Response: drain. Repair: replace_part. Evidence and actions: `outrider incidents`."
-          runbook_url: "https://outrider.example/runbooks/storage.errors"
+          runbook: "outrider explain storage.errors"
       - alert: "OutriderJobRankExit"
         expr: "max by (node, gpu, nic, switch, job) (outrider_incident_open{fault=\"job.rank_exit\"}) > 0"
         for: "1m"
@@ -596,7 +596,7 @@ groups:
         annotations:
           summary: "A rank of a job exited unexpectedly.{{ range $k, $v := $labels }}{{ if eq $k \"node\" }} node {{ $v }}{{ end }}{{ if eq $k \"gpu\" }} gpu {{ $v }}{{ end }}{{ if eq $k \"nic\" }} nic {{ $v }}{{ end }}{{ if eq $k \"switch\" }} switch {{ $v }}{{ end }}{{ if eq $k \"job\" }} job {{ $v }}{{ end }}{{ end }}"
           description: "Outrider confirmed job.rank_exit. Response: restart. Repair: fix_app. Evidence and actions: `outrider incidents`."
-          runbook_url: "https://outrider.example/runbooks/job.rank_exit"
+          runbook: "outrider explain job.rank_exit"
       - alert: "OutriderJobHang"
         expr: "max by (node, gpu, nic, switch, job) (outrider_incident_open{fault=\"job.hang\"}) > 0"
         for: "1m"
@@ -610,7 +610,7 @@ groups:
         annotations:
           summary: "A job hangs: it makes no progress.{{ range $k, $v := $labels }}{{ if eq $k \"node\" }} node {{ $v }}{{ end }}{{ if eq $k \"gpu\" }} gpu {{ $v }}{{ end }}{{ if eq $k \"nic\" }} nic {{ $v }}{{ end }}{{ if eq $k \"switch\" }} switch {{ $v }}{{ end }}{{ if eq $k \"job\" }} job {{ $v }}{{ end }}{{ end }}"
           description: "Outrider confirmed job.hang. Response: restart. Repair: investigate. Evidence and actions: `outrider incidents`."
-          runbook_url: "https://outrider.example/runbooks/job.hang"
+          runbook: "outrider explain job.hang"
       - alert: "OutriderJobStanding"
         expr: "max by (node, gpu, nic, switch, job) (outrider_incident_open{fault=\"job.standing\"}) > 0"
         for: "1m"
@@ -624,7 +624,7 @@ groups:
         annotations:
           summary: "A job stands, and nothing brings it back.{{ range $k, $v := $labels }}{{ if eq $k \"node\" }} node {{ $v }}{{ end }}{{ if eq $k \"gpu\" }} gpu {{ $v }}{{ end }}{{ if eq $k \"nic\" }} nic {{ $v }}{{ end }}{{ if eq $k \"switch\" }} switch {{ $v }}{{ end }}{{ if eq $k \"job\" }} job {{ $v }}{{ end }}{{ end }}"
           description: "Outrider confirmed job.standing. Response: page. Repair: investigate. Evidence and actions: `outrider incidents`."
-          runbook_url: "https://outrider.example/runbooks/job.standing"
+          runbook: "outrider explain job.standing"
       - alert: "OutriderJobDesync"
         expr: "max by (node, gpu, nic, switch, job) (outrider_incident_open{fault=\"job.desync\"}) > 0"
         for: "1m"
@@ -638,7 +638,7 @@ groups:
         annotations:
           summary: "Ranks of a job called different collective operations.{{ range $k, $v := $labels }}{{ if eq $k \"node\" }} node {{ $v }}{{ end }}{{ if eq $k \"gpu\" }} gpu {{ $v }}{{ end }}{{ if eq $k \"nic\" }} nic {{ $v }}{{ end }}{{ if eq $k \"switch\" }} switch {{ $v }}{{ end }}{{ if eq $k \"job\" }} job {{ $v }}{{ end }}{{ end }}"
           description: "Outrider confirmed job.desync. Response: restart. Repair: fix_app. Evidence and actions: `outrider incidents`."
-          runbook_url: "https://outrider.example/runbooks/job.desync"
+          runbook: "outrider explain job.desync"
       - alert: "OutriderJobStraggler"
         expr: "max by (node, gpu, nic, switch, job) (outrider_incident_open{fault=\"job.straggler\"}) > 0"
         for: "2m"
@@ -652,7 +652,7 @@ groups:
         annotations:
           summary: "One rank is always slower than the others.{{ range $k, $v := $labels }}{{ if eq $k \"node\" }} node {{ $v }}{{ end }}{{ if eq $k \"gpu\" }} gpu {{ $v }}{{ end }}{{ if eq $k \"nic\" }} nic {{ $v }}{{ end }}{{ if eq $k \"switch\" }} switch {{ $v }}{{ end }}{{ if eq $k \"job\" }} job {{ $v }}{{ end }}{{ end }}"
           description: "Outrider confirmed job.straggler. Response: page. Repair: investigate. Evidence and actions: `outrider incidents`."
-          runbook_url: "https://outrider.example/runbooks/job.straggler"
+          runbook: "outrider explain job.straggler"
       - alert: "OutriderJobOom"
         expr: "max by (node, gpu, nic, switch, job) (outrider_incident_open{fault=\"job.oom\"}) > 0"
         for: "2m"
@@ -666,7 +666,7 @@ groups:
         annotations:
           summary: "A rank ran out of memory.{{ range $k, $v := $labels }}{{ if eq $k \"node\" }} node {{ $v }}{{ end }}{{ if eq $k \"gpu\" }} gpu {{ $v }}{{ end }}{{ if eq $k \"nic\" }} nic {{ $v }}{{ end }}{{ if eq $k \"switch\" }} switch {{ $v }}{{ end }}{{ if eq $k \"job\" }} job {{ $v }}{{ end }}{{ end }}"
           description: "Outrider confirmed job.oom. Response: page. Repair: fix_app. Evidence and actions: `outrider incidents`."
-          runbook_url: "https://outrider.example/runbooks/job.oom"
+          runbook: "outrider explain job.oom"
       - alert: "OutriderJobAppError"
         expr: "max by (node, gpu, nic, switch, job) (outrider_incident_open{fault=\"job.app_error\"}) > 0"
         for: "2m"
@@ -680,7 +680,7 @@ groups:
         annotations:
           summary: "A rank exited with an error in the program.{{ range $k, $v := $labels }}{{ if eq $k \"node\" }} node {{ $v }}{{ end }}{{ if eq $k \"gpu\" }} gpu {{ $v }}{{ end }}{{ if eq $k \"nic\" }} nic {{ $v }}{{ end }}{{ if eq $k \"switch\" }} switch {{ $v }}{{ end }}{{ if eq $k \"job\" }} job {{ $v }}{{ end }}{{ end }}"
           description: "Outrider confirmed job.app_error. Response: page. Repair: fix_app. Evidence and actions: `outrider incidents`."
-          runbook_url: "https://outrider.example/runbooks/job.app_error"
+          runbook: "outrider explain job.app_error"
       - alert: "OutriderJobLossNan"
         expr: "max by (node, gpu, nic, switch, job) (outrider_incident_open{fault=\"job.loss_nan\"}) > 0"
         for: "1m"
@@ -694,7 +694,7 @@ groups:
         annotations:
           summary: "The loss or a gradient is NaN or infinite.{{ range $k, $v := $labels }}{{ if eq $k \"node\" }} node {{ $v }}{{ end }}{{ if eq $k \"gpu\" }} gpu {{ $v }}{{ end }}{{ if eq $k \"nic\" }} nic {{ $v }}{{ end }}{{ if eq $k \"switch\" }} switch {{ $v }}{{ end }}{{ if eq $k \"job\" }} job {{ $v }}{{ end }}{{ end }}"
           description: "Outrider confirmed job.loss_nan. Response: page. Repair: fix_app. Evidence and actions: `outrider incidents`."
-          runbook_url: "https://outrider.example/runbooks/job.loss_nan"
+          runbook: "outrider explain job.loss_nan"
       - alert: "OutriderJobLossSpike"
         expr: "max by (node, gpu, nic, switch, job) (outrider_incident_open{fault=\"job.loss_spike\"}) > 0"
         for: "2m"
@@ -708,7 +708,7 @@ groups:
         annotations:
           summary: "The loss jumped far above its previous values.{{ range $k, $v := $labels }}{{ if eq $k \"node\" }} node {{ $v }}{{ end }}{{ if eq $k \"gpu\" }} gpu {{ $v }}{{ end }}{{ if eq $k \"nic\" }} nic {{ $v }}{{ end }}{{ if eq $k \"switch\" }} switch {{ $v }}{{ end }}{{ if eq $k \"job\" }} job {{ $v }}{{ end }}{{ end }}"
           description: "Outrider confirmed job.loss_spike. Response: watch. Repair: fix_app. Evidence and actions: `outrider incidents`."
-          runbook_url: "https://outrider.example/runbooks/job.loss_spike"
+          runbook: "outrider explain job.loss_spike"
       - alert: "OutriderJobLossStagnant"
         expr: "max by (node, gpu, nic, switch, job) (outrider_incident_open{fault=\"job.loss_stagnant\"}) > 0"
         for: "2m"
@@ -722,7 +722,7 @@ groups:
         annotations:
           summary: "The loss does not change at all.{{ range $k, $v := $labels }}{{ if eq $k \"node\" }} node {{ $v }}{{ end }}{{ if eq $k \"gpu\" }} gpu {{ $v }}{{ end }}{{ if eq $k \"nic\" }} nic {{ $v }}{{ end }}{{ if eq $k \"switch\" }} switch {{ $v }}{{ end }}{{ if eq $k \"job\" }} job {{ $v }}{{ end }}{{ end }}"
           description: "Outrider confirmed job.loss_stagnant. Response: page. Repair: fix_app. Evidence and actions: `outrider incidents`."
-          runbook_url: "https://outrider.example/runbooks/job.loss_stagnant"
+          runbook: "outrider explain job.loss_stagnant"
       - alert: "OutriderJobDataloaderStall"
         expr: "max by (node, gpu, nic, switch, job) (outrider_incident_open{fault=\"job.dataloader_stall\"}) > 0"
         for: "1m"
@@ -736,7 +736,7 @@ groups:
         annotations:
           summary: "A data loader hangs.{{ range $k, $v := $labels }}{{ if eq $k \"node\" }} node {{ $v }}{{ end }}{{ if eq $k \"gpu\" }} gpu {{ $v }}{{ end }}{{ if eq $k \"nic\" }} nic {{ $v }}{{ end }}{{ if eq $k \"switch\" }} switch {{ $v }}{{ end }}{{ if eq $k \"job\" }} job {{ $v }}{{ end }}{{ end }}"
           description: "Outrider confirmed job.dataloader_stall. Response: restart. Repair: fix_data. Evidence and actions: `outrider incidents`."
-          runbook_url: "https://outrider.example/runbooks/job.dataloader_stall"
+          runbook: "outrider explain job.dataloader_stall"
       - alert: "OutriderJobResumeMismatch"
         expr: "max by (node, gpu, nic, switch, job) (outrider_incident_open{fault=\"job.resume_mismatch\"}) > 0"
         for: "1m"
@@ -750,7 +750,7 @@ groups:
         annotations:
           summary: "A job resumed with a state that differs from its snapshot.{{ range $k, $v := $labels }}{{ if eq $k \"node\" }} node {{ $v }}{{ end }}{{ if eq $k \"gpu\" }} gpu {{ $v }}{{ end }}{{ if eq $k \"nic\" }} nic {{ $v }}{{ end }}{{ if eq $k \"switch\" }} switch {{ $v }}{{ end }}{{ if eq $k \"job\" }} job {{ $v }}{{ end }}{{ end }}"
           description: "Outrider confirmed job.resume_mismatch. Response: page. Repair: fix_app. Evidence and actions: `outrider incidents`."
-          runbook_url: "https://outrider.example/runbooks/job.resume_mismatch"
+          runbook: "outrider explain job.resume_mismatch"
       - alert: "OutriderJobSnapshotFailed"
         expr: "max by (node, gpu, nic, switch, job) (outrider_incident_open{fault=\"job.snapshot_failed\"}) > 0"
         for: "2m"
@@ -764,7 +764,7 @@ groups:
         annotations:
           summary: "A snapshot could not be written or verified.{{ range $k, $v := $labels }}{{ if eq $k \"node\" }} node {{ $v }}{{ end }}{{ if eq $k \"gpu\" }} gpu {{ $v }}{{ end }}{{ if eq $k \"nic\" }} nic {{ $v }}{{ end }}{{ if eq $k \"switch\" }} switch {{ $v }}{{ end }}{{ if eq $k \"job\" }} job {{ $v }}{{ end }}{{ end }}"
           description: "Outrider confirmed job.snapshot_failed. Response: page. Repair: fix_storage. Evidence and actions: `outrider incidents`."
-          runbook_url: "https://outrider.example/runbooks/job.snapshot_failed"
+          runbook: "outrider explain job.snapshot_failed"
       - alert: "OutriderJobPlannedStop"
         expr: "max by (node, gpu, nic, switch, job) (outrider_incident_open{fault=\"job.planned_stop\"}) > 0"
         for: "5m"
@@ -778,7 +778,7 @@ groups:
         annotations:
           summary: "A job was stopped by its scheduler or owner.{{ range $k, $v := $labels }}{{ if eq $k \"node\" }} node {{ $v }}{{ end }}{{ if eq $k \"gpu\" }} gpu {{ $v }}{{ end }}{{ if eq $k \"nic\" }} nic {{ $v }}{{ end }}{{ if eq $k \"switch\" }} switch {{ $v }}{{ end }}{{ if eq $k \"job\" }} job {{ $v }}{{ end }}{{ end }}"
           description: "Outrider confirmed job.planned_stop. Response: ignore. Repair: none. Evidence and actions: `outrider incidents`."
-          runbook_url: "https://outrider.example/runbooks/job.planned_stop"
+          runbook: "outrider explain job.planned_stop"
       - alert: "OutriderGpuPcie"
         expr: "max by (node, gpu, nic, switch, job) (outrider_incident_open{fault=\"gpu.pcie\"}) > 0"
         for: "2m"
@@ -792,7 +792,7 @@ groups:
         annotations:
           summary: "The PCIe path to a GPU has errors.{{ range $k, $v := $labels }}{{ if eq $k \"node\" }} node {{ $v }}{{ end }}{{ if eq $k \"gpu\" }} gpu {{ $v }}{{ end }}{{ if eq $k \"nic\" }} nic {{ $v }}{{ end }}{{ if eq $k \"switch\" }} switch {{ $v }}{{ end }}{{ if eq $k \"job\" }} job {{ $v }}{{ end }}{{ end }}"
           description: "Outrider confirmed gpu.pcie. Response: page. Repair: investigate. Evidence and actions: `outrider incidents`."
-          runbook_url: "https://outrider.example/runbooks/gpu.pcie"
+          runbook: "outrider explain gpu.pcie"
       - alert: "OutriderNodePcie"
         expr: "max by (node, gpu, nic, switch, job) (outrider_incident_open{fault=\"node.pcie\"}) > 0"
         for: "2m"
@@ -806,7 +806,7 @@ groups:
         annotations:
           summary: "A PCIe port of a node has errors.{{ range $k, $v := $labels }}{{ if eq $k \"node\" }} node {{ $v }}{{ end }}{{ if eq $k \"gpu\" }} gpu {{ $v }}{{ end }}{{ if eq $k \"nic\" }} nic {{ $v }}{{ end }}{{ if eq $k \"switch\" }} switch {{ $v }}{{ end }}{{ if eq $k \"job\" }} job {{ $v }}{{ end }}{{ end }}"
           description: "Outrider confirmed node.pcie. Response: page. Repair: investigate. Evidence and actions: `outrider incidents`."
-          runbook_url: "https://outrider.example/runbooks/node.pcie"
+          runbook: "outrider explain node.pcie"
       - alert: "OutriderNodeDriverMismatch"
         expr: "max by (node, gpu, nic, switch, job) (outrider_incident_open{fault=\"node.driver_mismatch\"}) > 0"
         for: "2m"
@@ -820,7 +820,7 @@ groups:
         annotations:
           summary: "The NVIDIA driver in the kernel and its libraries have different versions.{{ range $k, $v := $labels }}{{ if eq $k \"node\" }} node {{ $v }}{{ end }}{{ if eq $k \"gpu\" }} gpu {{ $v }}{{ end }}{{ if eq $k \"nic\" }} nic {{ $v }}{{ end }}{{ if eq $k \"switch\" }} switch {{ $v }}{{ end }}{{ if eq $k \"job\" }} job {{ $v }}{{ end }}{{ end }}"
           description: "Outrider confirmed node.driver_mismatch. Response: drain. Repair: reboot_node. Evidence and actions: `outrider incidents`."
-          runbook_url: "https://outrider.example/runbooks/node.driver_mismatch"
+          runbook: "outrider explain node.driver_mismatch"
       - alert: "OutriderNodeFabric"
         expr: "max by (node, gpu, nic, switch, job) (outrider_incident_open{fault=\"node.fabric\"}) > 0"
         for: "2m"
@@ -834,7 +834,7 @@ groups:
         annotations:
           summary: "The NVLink fabric of a node is not ready, so CUDA cannot start (error 802).{{ range $k, $v := $labels }}{{ if eq $k \"node\" }} node {{ $v }}{{ end }}{{ if eq $k \"gpu\" }} gpu {{ $v }}{{ end }}{{ if eq $k \"nic\" }} nic {{ $v }}{{ end }}{{ if eq $k \"switch\" }} switch {{ $v }}{{ end }}{{ if eq $k \"job\" }} job {{ $v }}{{ end }}{{ end }}"
           description: "Outrider confirmed node.fabric. Response: drain. Repair: investigate. Evidence and actions: `outrider incidents`."
-          runbook_url: "https://outrider.example/runbooks/node.fabric"
+          runbook: "outrider explain node.fabric"
       - alert: "OutriderNodeCheckFailed"
         expr: "max by (node, gpu, nic, switch, job) (outrider_incident_open{fault=\"node.check_failed\"}) > 0"
         for: "2m"
@@ -848,7 +848,7 @@ groups:
         annotations:
           summary: "A node failed a check before a job started.{{ range $k, $v := $labels }}{{ if eq $k \"node\" }} node {{ $v }}{{ end }}{{ if eq $k \"gpu\" }} gpu {{ $v }}{{ end }}{{ if eq $k \"nic\" }} nic {{ $v }}{{ end }}{{ if eq $k \"switch\" }} switch {{ $v }}{{ end }}{{ if eq $k \"job\" }} job {{ $v }}{{ end }}{{ end }}"
           description: "Outrider confirmed node.check_failed. Response: page. Repair: investigate. Evidence and actions: `outrider incidents`."
-          runbook_url: "https://outrider.example/runbooks/node.check_failed"
+          runbook: "outrider explain node.check_failed"
       - alert: "OutriderNodeReported"
         expr: "max by (node, gpu, nic, switch, job) (outrider_incident_open{fault=\"node.reported\"}) > 0"
         for: "2m"
@@ -862,7 +862,7 @@ groups:
         annotations:
           summary: "Another tool reports a problem of a node.{{ range $k, $v := $labels }}{{ if eq $k \"node\" }} node {{ $v }}{{ end }}{{ if eq $k \"gpu\" }} gpu {{ $v }}{{ end }}{{ if eq $k \"nic\" }} nic {{ $v }}{{ end }}{{ if eq $k \"switch\" }} switch {{ $v }}{{ end }}{{ if eq $k \"job\" }} job {{ $v }}{{ end }}{{ end }}"
           description: "Outrider confirmed node.reported. Response: page. Repair: investigate. Evidence and actions: `outrider incidents`."
-          runbook_url: "https://outrider.example/runbooks/node.reported"
+          runbook: "outrider explain node.reported"
       - alert: "OutriderNodeLimit"
         expr: "max by (node, gpu, nic, switch, job) (outrider_incident_open{fault=\"node.limit\"}) > 0"
         for: "2m"
@@ -876,7 +876,7 @@ groups:
         annotations:
           summary: "A node has reached a limit of its operating system.{{ range $k, $v := $labels }}{{ if eq $k \"node\" }} node {{ $v }}{{ end }}{{ if eq $k \"gpu\" }} gpu {{ $v }}{{ end }}{{ if eq $k \"nic\" }} nic {{ $v }}{{ end }}{{ if eq $k \"switch\" }} switch {{ $v }}{{ end }}{{ if eq $k \"job\" }} job {{ $v }}{{ end }}{{ end }}"
           description: "Outrider confirmed node.limit. Response: page. Repair: investigate. Evidence and actions: `outrider incidents`."
-          runbook_url: "https://outrider.example/runbooks/node.limit"
+          runbook: "outrider explain node.limit"
       - alert: "OutriderJobStartFailed"
         expr: "max by (node, gpu, nic, switch, job) (outrider_incident_open{fault=\"job.start_failed\"}) > 0"
         for: "2m"
@@ -890,7 +890,7 @@ groups:
         annotations:
           summary: "The processes of a job could not connect to each other at the start.{{ range $k, $v := $labels }}{{ if eq $k \"node\" }} node {{ $v }}{{ end }}{{ if eq $k \"gpu\" }} gpu {{ $v }}{{ end }}{{ if eq $k \"nic\" }} nic {{ $v }}{{ end }}{{ if eq $k \"switch\" }} switch {{ $v }}{{ end }}{{ if eq $k \"job\" }} job {{ $v }}{{ end }}{{ end }}"
           description: "Outrider confirmed job.start_failed. Response: page. Repair: investigate. Evidence and actions: `outrider incidents`."
-          runbook_url: "https://outrider.example/runbooks/job.start_failed"
+          runbook: "outrider explain job.start_failed"
       - alert: "OutriderMonitorWitnessLost"
         expr: "max by (node, gpu, nic, switch, job) (outrider_incident_open{fault=\"monitor.witness_lost\"}) > 0"
         for: "2m"
@@ -904,7 +904,7 @@ groups:
         annotations:
           summary: "A witness is down or slow.{{ range $k, $v := $labels }}{{ if eq $k \"node\" }} node {{ $v }}{{ end }}{{ if eq $k \"gpu\" }} gpu {{ $v }}{{ end }}{{ if eq $k \"nic\" }} nic {{ $v }}{{ end }}{{ if eq $k \"switch\" }} switch {{ $v }}{{ end }}{{ if eq $k \"job\" }} job {{ $v }}{{ end }}{{ end }}"
           description: "Outrider confirmed monitor.witness_lost. Response: page. Repair: none. Evidence and actions: `outrider incidents`."
-          runbook_url: "https://outrider.example/runbooks/monitor.witness_lost"
+          runbook: "outrider explain monitor.witness_lost"
       - alert: "OutriderMonitorBlind"
         expr: "max by (node, gpu, nic, switch, job) (outrider_incident_open{fault=\"monitor.blind\"}) > 0"
         for: "1m"
@@ -918,7 +918,7 @@ groups:
         annotations:
           summary: "Outrider has lost contact to too many nodes to detect faults.{{ range $k, $v := $labels }}{{ if eq $k \"node\" }} node {{ $v }}{{ end }}{{ if eq $k \"gpu\" }} gpu {{ $v }}{{ end }}{{ if eq $k \"nic\" }} nic {{ $v }}{{ end }}{{ if eq $k \"switch\" }} switch {{ $v }}{{ end }}{{ if eq $k \"job\" }} job {{ $v }}{{ end }}{{ end }}"
           description: "Outrider confirmed monitor.blind. Response: page. Repair: investigate. Evidence and actions: `outrider incidents`."
-          runbook_url: "https://outrider.example/runbooks/monitor.blind"
+          runbook: "outrider explain monitor.blind"
   - name: "outrider-itself"
     rules:
       - alert: "OutriderAbsent"
@@ -931,7 +931,7 @@ groups:
           source: "rules"
         annotations:
           summary: "No witness answers Prometheus: faults in the cluster are not detected."
-          runbook_url: "https://outrider.example/runbooks/monitor.blind"
+          runbook: "outrider explain monitor.blind"
       - alert: "OutriderNoLeader"
         expr: "sum(outrider_witness_leader) == 0"
         for: "1m"
@@ -942,7 +942,7 @@ groups:
           source: "rules"
         annotations:
           summary: "Witnesses run, but none is the leader: no incident is confirmed and no action is taken."
-          runbook_url: "https://outrider.example/runbooks/monitor.blind"
+          runbook: "outrider explain monitor.blind"
       - alert: "OutriderTwoLeaders"
         expr: "sum(outrider_witness_leader) > 1"
         for: "2m"
@@ -953,7 +953,7 @@ groups:
           source: "rules"
         annotations:
           summary: "More than one witness reports itself as leader."
-          runbook_url: "https://outrider.example/runbooks/monitor.blind"
+          runbook: "outrider explain monitor.blind"
       - alert: "OutriderWitnessStalls"
         expr: "max_over_time(outrider_witness_lag_seconds[5m]) > 0.5"
         for: "5m"
@@ -964,7 +964,7 @@ groups:
           source: "rules"
         annotations:
           summary: "A witness stalls repeatedly and abstains from votes meanwhile. Give it more CPU time."
-          runbook_url: "https://outrider.example/runbooks/monitor.blind"
+          runbook: "outrider explain monitor.blind"
       - alert: "OutriderBrake"
         expr: "max by (brake) (outrider_brake) > 0"
         for: "0s"
@@ -975,7 +975,7 @@ groups:
           source: "rules"
         annotations:
           summary: "All actions are on hold: a mass failure, too little data, or an operator's pause. `outrider status` shows which; `outrider resume --reset-brake` ends it."
-          runbook_url: "https://outrider.example/runbooks/monitor.blind"
+          runbook: "outrider explain monitor.blind"
       - alert: "OutriderDeadLetters"
         expr: "max(outrider_outbox_rows{state=\"dead\"}) > 0"
         for: "1m"
@@ -986,7 +986,7 @@ groups:
           source: "rules"
         annotations:
           summary: "Messages could not be delivered and were given up: `outrider outbox --state dead`. Send them again: `outrider outbox retry`."
-          runbook_url: "https://outrider.example/runbooks/monitor.blind"
+          runbook: "outrider explain monitor.blind"
       - alert: "OutriderTargetDown"
         expr: "max by (target) (outrider_target_breaker_open) > 0"
         for: "5m"
@@ -997,7 +997,7 @@ groups:
           source: "rules"
         annotations:
           summary: "A target accepts no messages. Answers: `outrider test TARGET`."
-          runbook_url: "https://outrider.example/runbooks/monitor.blind"
+          runbook: "outrider explain monitor.blind"
       - alert: "OutriderOutboxGrows"
         expr: "sum(outrider_outbox_rows{state=~\"pending|failed\"}) > 1000"
         for: "5m"
@@ -1008,7 +1008,7 @@ groups:
           source: "rules"
         annotations:
           summary: "More than 1,000 messages are waiting for delivery."
-          runbook_url: "https://outrider.example/runbooks/monitor.blind"
+          runbook: "outrider explain monitor.blind"
       - alert: "OutriderCollectorFails"
         expr: "max by (node, collector) (outrider_collector_success) == 0"
         for: "10m"
@@ -1019,7 +1019,7 @@ groups:
           source: "rules"
         annotations:
           summary: "A collector on a node fails: the state of what it reads is unknown."
-          runbook_url: "https://outrider.example/runbooks/monitor.blind"
+          runbook: "outrider explain monitor.blind"
       - alert: "OutriderCollectorOld"
         expr: "max by (node, collector) (outrider_collector_age_seconds) > 600"
         for: "10m"
@@ -1030,7 +1030,7 @@ groups:
           source: "rules"
         annotations:
           summary: "A collector's last good reading is more than ten minutes old."
-          runbook_url: "https://outrider.example/runbooks/monitor.blind"
+          runbook: "outrider explain monitor.blind"
       - alert: "OutriderNoSpares"
         expr: "max(outrider_spares_free) == 0"
         for: "10m"
@@ -1041,7 +1041,7 @@ groups:
           source: "rules"
         annotations:
           summary: "No spare node is free: after the next node loss, the job waits for a repair."
-          runbook_url: "https://outrider.example/runbooks/monitor.blind"
+          runbook: "outrider explain monitor.blind"
       - alert: "OutriderCertificateEndsSoon"
         expr: "((last_over_time(outrider_tls_not_after_timestamp_seconds{listener!=\"agent\"}[1d]) - time() < 1209600) < 0.25 * (last_over_time(outrider_tls_not_after_timestamp_seconds{listener!=\"agent\"}[1d]) - last_over_time(outrider_tls_not_before_timestamp_seconds{listener!=\"agent\"}[1d])) or min by (site, listener) ((outrider_tls_not_after_timestamp_seconds{listener=\"agent\"} - time() < 1209600) < 0.25 * (outrider_tls_not_after_timestamp_seconds{listener=\"agent\"} - outrider_tls_not_before_timestamp_seconds{listener=\"agent\"}))) unless ((last_over_time(outrider_tls_not_after_timestamp_seconds{listener!=\"agent\"}[1d]) - time() < 172800) < 0.1 * (last_over_time(outrider_tls_not_after_timestamp_seconds{listener!=\"agent\"}[1d]) - last_over_time(outrider_tls_not_before_timestamp_seconds{listener!=\"agent\"}[1d])) or min by (site, listener) ((outrider_tls_not_after_timestamp_seconds{listener=\"agent\"} - time() < 172800) < 0.1 * (outrider_tls_not_after_timestamp_seconds{listener=\"agent\"} - outrider_tls_not_before_timestamp_seconds{listener=\"agent\"})))"
         for: "15m"
@@ -1052,7 +1052,7 @@ groups:
           source: "rules"
         annotations:
           summary: "A TLS certificate expires within 14 days (a short-lived one: in the last quarter of its validity). Replace its files; no restart is needed. Dates: `outrider doctor`."
-          runbook_url: "https://outrider.example/runbooks/monitor.blind"
+          runbook: "outrider explain monitor.blind"
       - alert: "OutriderCertificateEnds"
         expr: "((last_over_time(outrider_tls_not_after_timestamp_seconds{listener!=\"agent\"}[1d]) - time() < 172800) < 0.1 * (last_over_time(outrider_tls_not_after_timestamp_seconds{listener!=\"agent\"}[1d]) - last_over_time(outrider_tls_not_before_timestamp_seconds{listener!=\"agent\"}[1d])) or min by (site, listener) ((outrider_tls_not_after_timestamp_seconds{listener=\"agent\"} - time() < 172800) < 0.1 * (outrider_tls_not_after_timestamp_seconds{listener=\"agent\"} - outrider_tls_not_before_timestamp_seconds{listener=\"agent\"})))"
         for: "15m"
@@ -1063,7 +1063,7 @@ groups:
           source: "rules"
         annotations:
           summary: "A TLS certificate has expired or expires within two days (a short-lived one: in the last tenth of its validity). Agents, commands and Prometheus then refuse the connection. Replace its files; no restart is needed."
-          runbook_url: "https://outrider.example/runbooks/monitor.blind"
+          runbook: "outrider explain monitor.blind"
       - alert: "OutriderWatchdog"
         expr: "vector(1)"
         labels:

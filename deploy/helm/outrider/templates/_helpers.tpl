@@ -56,3 +56,51 @@ app.kubernetes.io/instance: {{ .Release.Name }}
 {{ $name }}-witness-0
 {{- end -}}
 {{- end -}}
+
+{{/* A label selector, as kubectl takes it, as the expressions of a node affinity. */}}
+{{- define "outrider.matchExpressions" -}}
+{{- $found := list -}}
+{{- range regexFindAll `[^,(]+(\([^)]*\))?` . -1 -}}
+{{- $term := trim . -}}
+{{- $key := regexFind `[A-Za-z0-9._/-]+` $term -}}
+{{- $rest := $term | trimPrefix $key | trim -}}
+{{- $one := dict "key" $key -}}
+{{- if eq $term $key -}}
+{{- $_ := set $one "operator" "Exists" -}}
+{{- else if eq (nospace $term) (print "!" $key) -}}
+{{- $_ := set $one "operator" "DoesNotExist" -}}
+{{- else if regexMatch `^((==?|!=)\s*[A-Za-z0-9._-]*|(not)?in\s*\([A-Za-z0-9._, -]*\))$` $rest -}}
+{{- $_ := set $one "operator" (regexMatch `^(!=|notin)` $rest | ternary "NotIn" "In") -}}
+{{- $_ := set $one "values" (regexReplaceAll `^(==?|!=|notin|in)|[() ]` $rest "" | splitList ",") -}}
+{{- else -}}
+{{- fail (printf "nodes.selector: %q is not a label selector" $term) -}}
+{{- end -}}
+{{- $found = append $found $one -}}
+{{- end -}}
+{{- toYaml $found -}}
+{{- end -}}
+
+{{/* The lines that the value `config` has for a table that the chart writes too: (list config name). */}}
+{{- define "outrider.moreKeys" -}}
+{{- $inside := false -}}
+{{- range splitList "\n" (first .) -}}
+{{- if regexMatch `^\s*\[\[?\s*[A-Za-z_][^,=]*\]\s*(#.*)?$` . -}}
+{{- $inside = regexMatch (printf `^\s*\[\s*%s\s*\]` (last $)) . -}}
+{{- else if $inside }}
+{{ . }}
+{{- end -}}
+{{- end -}}
+{{- end -}}
+
+{{/* The value `config` without those tables. */}}
+{{- define "outrider.otherTables" -}}
+{{- $inside := false -}}
+{{- range splitList "\n" . -}}
+{{- if regexMatch `^\s*\[\[?\s*[A-Za-z_][^,=]*\]\s*(#.*)?$` . -}}
+{{- $inside = regexMatch `^\s*\[\s*(site|security|agent|collectors|ledger|witness)\s*\]` . -}}
+{{- end -}}
+{{- if not $inside }}
+{{ . }}
+{{- end -}}
+{{- end -}}
+{{- end -}}

@@ -33,14 +33,16 @@ spec:
       {{- end }}
       nodeSelector:
         kubernetes.io/os: linux
-        {{- with .Values.nodes.selector }}
-        {{- range splitList "," . }}
-        {{ (splitn "=" 2 .)._0 }}: {{ (splitn "=" 2 .)._1 | quote }}
-        {{- end }}
-        {{- end }}
         {{- with .Values.agent.nodeSelector }}
         {{- toYaml . | nindent 8 }}
         {{- end }}
+      {{- with .Values.nodes.selector }}
+      affinity:
+        nodeAffinity:
+          requiredDuringSchedulingIgnoredDuringExecution:
+            nodeSelectorTerms:
+              - matchExpressions: {{- include "outrider.matchExpressions" . | nindent 18 }}
+      {{- end }}
       tolerations: {{- toYaml .Values.agent.tolerations | nindent 8 }}
       containers:
         - name: agent

@@ -13,6 +13,7 @@ data:
     [site]
     name = {{ .Values.site.name | toJson }}
     mode = {{ .Values.site.mode | toJson }}
+    {{- include "outrider.moreKeys" (list .Values.config "site") | indent 4 }}
 
     [security]
     node_key_file = "/etc/outrider-secrets/node-key"
@@ -21,6 +22,7 @@ data:
     agent_metrics_token_file = "/etc/outrider-secrets/agent-metrics"
     operator_token_file = "/etc/outrider-secrets/operator"
     viewer_token_file = "/etc/outrider-secrets/viewer"
+    {{- include "outrider.moreKeys" (list .Values.config "security") | indent 4 }}
 
     [agent]
     state_dir = "/var/lib/outrider"
@@ -28,11 +30,13 @@ data:
     {{- with .Values.agent.users }}
     users = {{ toJson . }}
     {{- end }}
-    {{- with .Values.agent.mounts }}
+    {{- include "outrider.moreKeys" (list .Values.config "agent") | indent 4 }}
 
     [collectors]
+    {{- with .Values.agent.mounts }}
     mounts = [{{ range $index, $path := . }}{{ if $index }}, {{ end }}{ path = {{ toJson $path }} }{{ end }}]
     {{- end }}
+    {{- include "outrider.moreKeys" (list .Values.config "collectors") | indent 4 }}
 
     [ledger]
     {{- if eq .Values.ledger.backend "etcd" }}
@@ -43,9 +47,11 @@ data:
     {{- else }}
     path = "/var/lib/outrider/ledger.db"
     {{- end }}
+    {{- include "outrider.moreKeys" (list .Values.config "ledger") | indent 4 }}
 
     [witness]
     state_dir = "/var/lib/outrider"
+    {{- include "outrider.moreKeys" (list .Values.config "witness") | indent 4 }}
     {{- if eq .Values.ledger.backend "etcd" }}
     {{- range splitList " " (trim (include "outrider.pods" .)) }}
 
@@ -76,7 +82,7 @@ data:
     {{- if not .Values.jobs.namespaces }}
     types = ["test"]  # it only reads what other tools report of the nodes
     {{- end }}
-    {{- $config := .Values.config }}
+    {{- $config := include "outrider.otherTables" .Values.config | trim }}
     {{- if .Values.monitoring.serviceMonitor }}
     {{- /* The deliverer's metrics. TOML allows the table [alerts] once, and `config` may have it. */}}
     {{- $header := `(?m)^[ \t]*\[alerts\].*$` }}

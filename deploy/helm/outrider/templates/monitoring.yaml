@@ -90,7 +90,7 @@ metadata:
   name: {{ $name }}
   labels: {{- include "outrider.labels" . | nindent 4 }}
     {{- with .Values.monitoring.labels }}{{ toYaml . | nindent 4 }}{{ end }}
-spec: {{- .Files.Get "files/outrider.rules.yml" | nindent 2 }}
+spec: {{- .Files.Get "files/outrider.rules.yml" | replace `cluster: "cluster"` (print "cluster: " (toJson .Values.site.name)) | nindent 2 }}
 {{- end }}
 {{- if .Values.monitoring.dashboards }}
 {{- range $path, $content := .Files.Glob "files/dashboards/*.json" }}

@@ -86,10 +86,16 @@ spec:
             {{- include "outrider.commonMounts" . | nindent 12 }}
             - {name: state, mountPath: /var/lib/outrider}
             - {name: tmp, mountPath: /tmp}
+            {{- range $index, $secret := .Values.ownSecrets | default list }}
+            - {name: own-{{ $index }}, mountPath: /etc/outrider-own/{{ $secret }}, readOnly: true}
+            {{- end }}
       volumes:
         {{- include "outrider.configVolume" . | nindent 8 }}
         {{- include "outrider.secretVolume" . | nindent 8 }}
         - {name: tmp, emptyDir: {}}
+        {{- range $index, $secret := .Values.ownSecrets | default list }}
+        - {name: own-{{ $index }}, secret: {secretName: {{ $secret | quote }}, defaultMode: 0440}}
+        {{- end }}
   volumeClaimTemplates:
     - metadata:
         name: state
@@ -215,8 +221,14 @@ spec:
           volumeMounts:
             {{- include "outrider.commonMounts" . | nindent 12 }}
             - {name: tmp, mountPath: /tmp}
+            {{- range $index, $secret := .Values.ownSecrets | default list }}
+            - {name: own-{{ $index }}, mountPath: /etc/outrider-own/{{ $secret }}, readOnly: true}
+            {{- end }}
       volumes:
         {{- include "outrider.configVolume" . | nindent 8 }}
         {{- include "outrider.secretVolume" . | nindent 8 }}
         - {name: tmp, emptyDir: {}}
+        {{- range $index, $secret := .Values.ownSecrets | default list }}
+        - {name: own-{{ $index }}, secret: {secretName: {{ $secret | quote }}, defaultMode: 0440}}
+        {{- end }}
 {{- end }}
