@@ -79,7 +79,7 @@ class Heartbeat(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fie
 
 
 _Rank = Annotated[int, msgspec.Meta(ge=0, le=1 << 20)]
-OrderName = Literal["probe", "copy", "publish", "drop", "stop", "restart", "release"]
+OrderName = Literal["probe", "copy", "publish", "drop", "stop", "restart", "release", "unknown"]
 
 
 class Order(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -221,12 +221,29 @@ def encode_orders(orders: list[Order]) -> bytes:
 def decode_orders(body: bytes) -> list[Order]:
     """Decode what `encode_orders` returned.
 
-    Unknown fields are ignored: an older agent may talk to a newer witness.
+    Unknown fields are ignored, and an order that cannot be read is returned as `unknown`, with its
+    number: an older agent may talk to a newer witness.
 
     Raises:
         msgspec.MsgspecError: the body is not a list of orders.
     """
-    return _order_decoder.decode(body)
+    try:
+        return _order_decoder.decode(body)
+    except msgspec.ValidationError:
+        return [_decode_order(one) for one in msgspec.json.decode(body, type=list[msgspec.Raw])]
+
+
+class _Numbered(msgspec.Struct):
+    number: int
+    id: str
+
+
+def _decode_order(text: msgspec.Raw) -> Order:
+    try:
+        return msgspec.json.decode(text, type=Order)
+    except msgspec.ValidationError:
+        known = msgspec.json.decode(text, type=_Numbered)
+        return Order(number=known.number, id=known.id, order="unknown")
 
 
 def signal_id(node: str, boot: str, start: int, number: int) -> str:

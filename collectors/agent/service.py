@@ -352,7 +352,9 @@ class Agent:
 
     def _execute_all(self, witness: str, orders: list[Order]) -> None:
         for order in orders:
-            if self.order_filter.accept(order):
+            if order.order == "unknown":
+                self.log.warning("order of a newer witness skipped", witness=witness, id=order.id)
+            elif self.order_filter.accept(order):
                 self._execute(witness, order.with_listed_ranks())
 
     def _execute(self, witness: str, order: Order) -> None:

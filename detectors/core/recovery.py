@@ -382,7 +382,8 @@ class Recovery:
                     job=action.job if action.action == "restart" else None,
                     replace=action.replace,
                 )
-                if item.action != "page":
+                # One job's restart must not wait for another's, whose pods may never end.
+                if item.action not in ("page", "restart"):
                     after = (*after, action.decision_id)
                 self._remember(incident, item, now)
         self._settle(incident, actions, claims_before, now)

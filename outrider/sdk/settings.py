@@ -7,9 +7,10 @@ import os
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import Literal
+from typing import Any, Literal
 
 from outrider import rank_environment
+from outrider.deprecation import renamed_fields, warn_renamed
 from outrider.sdk.launcher_notes import COPIES_VARIABLE
 from outrider.sdk.log import warn_once
 from outrider.snapshots.layout import job_folder
@@ -74,6 +75,12 @@ class RankIdentity:
             copies=table.get(COPIES_VARIABLE, ""),
         )
 
+    @classmethod
+    def of(cls, environment: Mapping[str, str] | None = None) -> "RankIdentity":
+        """Do as `from_environment`. Deprecated."""
+        warn_renamed("Place.of", "RankIdentity.from_environment")
+        return cls.from_environment(environment)
+
     def of_run(self, number: int) -> "RankIdentity":
         """Return the identity of a later run in this process: it has a folder of its own."""
         if number == 1:
@@ -87,6 +94,15 @@ class RankIdentity:
         )
 
 
+@renamed_fields(
+    poll="poll_seconds",
+    hold="hold_seconds",
+    grace="grace_seconds",
+    patience="patience_seconds",
+    publish="publish_seconds",
+    reconnect="reconnect_seconds",
+    own_freeze="freeze_seconds",
+)
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Limits:
     """Time limits of the side thread.
@@ -124,6 +140,7 @@ class Limits:
     archive_seconds: float = 60.0
 
 
+@renamed_fields(every_steps="save_every_steps", every_seconds="save_every_seconds")
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RunOptions:
     """Options that the script gives to `attach`, which describes them.
@@ -153,6 +170,21 @@ class RunOptions:
     def leaves_random_open(self) -> bool:
         """Whether the script has chosen neither seeds for each step nor every rank's state."""
         return self.seed is None and self.reseed is None
+
+
+class _Plan(RunOptions):
+    """Options with the defaults of the first release."""
+
+    def __init__(self, **given: Any) -> None:
+        super().__init__(**{"seed": 0, "reseed": True, **given})
+
+
+def __getattr__(name: str) -> type:
+    renamed = {"Place": (RankIdentity, "RankIdentity"), "Plan": (_Plan, "RunOptions")}
+    if name not in renamed:
+        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+    warn_renamed(f"{__name__}.{name}", renamed[name][1])
+    return renamed[name][0]
 
 
 def why_not_writable(root: Path) -> str:

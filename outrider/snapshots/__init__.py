@@ -11,6 +11,10 @@ fails if the name exists. The scheduler calls `raise_fence` before it starts an 
 library only, except `shard`, which handles tensors.
 """
 
+import importlib
+from typing import Any
+
+from outrider.deprecation import warn_renamed
 from outrider.snapshots.errors import RestoreError, SnapshotError, StaleFenceError
 from outrider.snapshots.fence import FenceRecord, check_fence, raise_fence, read_fence
 
@@ -23,3 +27,10 @@ __all__ = [
     "raise_fence",
     "read_fence",
 ]
+
+
+def __getattr__(name: str) -> Any:
+    if name not in ("newest_step", "usable_sets"):
+        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+    warn_renamed(f"{__name__}.{name}", f"{__name__}.restore.{name}")
+    return getattr(importlib.import_module(f"{__name__}.restore"), name)

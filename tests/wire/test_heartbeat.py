@@ -106,3 +106,13 @@ def test_signal_id_contains_its_number() -> None:
     assert wire.signal_number(wire.signal_id("n", "b", 1, 17)) == 17
     assert wire.signal_number(None) is None
     assert wire.signal_number("n/b/1/x") is None
+
+
+def test_an_unknown_order_does_not_hide_the_others() -> None:
+    body = (
+        b'[{"number": 1, "id": "a", "order": "dance"}, {"number": 2, "id": "b", "order": "stop"}]'
+    )
+    assert [(one.number, one.order) for one in wire.decode_orders(body)] == [
+        (1, "unknown"),
+        (2, "stop"),
+    ]

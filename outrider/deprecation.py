@@ -1,0 +1,35 @@
+"""The warning for a name that an earlier release offered, and that keeps working."""
+
+import functools
+import operator
+import warnings
+from collections.abc import Callable
+from typing import Any, TypeVar
+
+_Class = TypeVar("_Class", bound=type)
+
+
+def warn_renamed(old: str, new: str) -> None:
+    """Warn the caller's caller, or the importer of the calling module."""
+    warnings.warn(f"{old} is deprecated: use {new}", DeprecationWarning, stacklevel=3)
+
+
+def renamed_fields(**new_names: str) -> Callable[[_Class], _Class]:
+    """Return a decorator that lets a dataclass take and give fields under their old names."""
+
+    def decorate(kind: _Class) -> _Class:
+        init = vars(kind)["__init__"]
+
+        @functools.wraps(init)
+        def with_old_names(self: object, **fields: Any) -> None:
+            for old in fields.keys() & new_names.keys():
+                warn_renamed(f"{kind.__name__}.{old}", new_names[old])
+                fields[new_names[old]] = fields.pop(old)
+            init(self, **fields)
+
+        setattr(kind, "__init__", with_old_names)  # noqa: B010 - type checkers refuse the assignment
+        for old, new in new_names.items():
+            setattr(kind, old, property(operator.attrgetter(new)))
+        return kind
+
+    return decorate

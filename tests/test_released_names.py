@@ -1,0 +1,90 @@
+"""Programs that were written against release 83c691f keep working, with a warning."""
+
+import dataclasses
+import importlib
+import subprocess
+import sys
+
+import pytest
+
+import outrider.snapshots
+from collectors.runtime.types import CallTracker, CollectorContext, RankUpdate
+from outrider.config.collectors import CollectorsSection
+from outrider.sdk import settings
+from outrider.snapshots import restore
+
+pytestmark = pytest.mark.filterwarnings("ignore::DeprecationWarning")
+NAMES = {
+    "collectors.frame.types": "Collector CollectorError Note NotSupported NoData Outcome Place"
+    " Readings Sample News LocalRank",
+    "collectors.frame.files": "read_text read_int list_folder",
+    "collectors.frame.changes": "Changes Counters",
+    "collectors.frame.flood": "FloodGate",
+    "collectors.frame.identity": "Identities Gpu normal_pci",
+    "collectors.http_text": "Fetcher",
+    "alerts.senders": "Sender Attempt WebhookSender make_senders make_session whole_text",
+    "alerts.schedulers.port": "Scheduler SchedulerError Done NodeState reason_of fence_of node_of"
+    " job_of amends carry_out",
+    "detectors.witness.http": "Pages Role Refusal answer small_body number",
+    "detectors.witness.access": "Role",
+    "outrider.snapshots": "newest_step usable_sets",
+    "outrider.sdk.settings": "Place Plan",
+}
+
+
+@pytest.mark.parametrize("module", NAMES)
+def test_the_names_can_be_imported_and_warn_their_user(module):
+    names = ", ".join(NAMES[module].split())
+    line = f"from {module} import {names}"
+    done = subprocess.run([sys.executable, "-W", "default", "-c", line], capture_output=True)
+    assert done.returncode == 0 and b"is deprecated: use " in done.stderr
+
+
+def test_a_collector_of_the_first_guide_is_driven_by_todays_calls():
+    old = importlib.import_module("collectors.frame.types")
+    counters = importlib.import_module("collectors.frame.changes").Counters()
+    calls = []
+
+    class Fans(old.Collector):
+        name = "fans"
+
+        @classmethod
+        def wanted(cls, section):
+            return old.NotSupported("no fans")
+
+        def read(self, now):
+            self.note("fan speed")
+            grown = [counters.grown("turns", value) for value in (5, 12)]
+            return old.Readings(samples=[old.Sample(self.place.node, grown[1])])
+
+        def handed_over(self):
+            calls.append("delivered")
+
+        def told(self, news):
+            calls.append(news.suspected_job)
+
+    context = CollectorContext(node="n1", boot="b", state_dir="", section=CollectorsSection())
+    fans = Fans(context, CallTracker())
+    fans.on_delivered()
+    fans.on_update(RankUpdate(suspected_job="llm"))
+    assert calls == ["delivered", "llm"] and Fans.configured(context.section).reason == "no fans"
+    assert fans.read(0.0).samples == [old.Sample("n1", 7)]
+
+
+def test_a_schedulers_result_may_have_a_dictionary():
+    done = importlib.import_module("alerts.schedulers.port").Done
+    assert done(status="done", note="", detail={"attempt": 2, "own": 1}).detail.attempt == 2
+
+
+def test_a_plan_keeps_its_fields_and_defaults():
+    plan = settings.Plan(every_steps=5, limits=settings.Limits(grace=1.5, own_freeze=3.0))
+    assert (plan.save_every_steps, plan.every_steps, plan.seed, plan.reseeds) == (5, 5, 0, True)
+    assert (plan.limits.grace_seconds, plan.limits.grace, plan.limits.freeze_seconds) == (
+        1.5,
+        1.5,
+        3,
+    )
+    assert dataclasses.replace(plan, keep=4).save_every_steps == 5
+    assert dataclasses.replace(plan.limits, grace_seconds=2.0).grace_seconds == 2.0
+    assert settings.Place.of({"OUTRIDER_JOB": "llm"}).job == "llm"
+    assert outrider.snapshots.newest_step is restore.newest_step
