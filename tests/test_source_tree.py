@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 
+from outrider import __version__
 from outrider.cli.shell import main
 
 ROOT = Path(__file__).resolve().parents[1]
@@ -73,3 +74,17 @@ def test_public_modules_can_be_imported_first(name) -> None:
         [sys.executable, "-c", f"import outrider.{name}"], capture_output=True, text=True
     )
     assert (done.returncode, done.stderr) == (0, "")
+
+
+@pytest.mark.parametrize(
+    "name",
+    [
+        "deploy/helm/outrider/Chart.yaml",
+        "deploy/helm/outrider/values.yaml",
+        "docs/how-to/kubernetes.md",
+    ],
+)
+def test_the_chart_and_its_page_have_the_packages_version(name) -> None:
+    assert set(re.findall(r"[:\s\"](0\.\d+\.\d+)\b(?!\.)", (ROOT / name).read_text())) == {
+        __version__
+    }

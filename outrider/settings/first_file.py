@@ -17,6 +17,7 @@ from typing import Final, Literal
 import click
 import msgspec
 
+from outrider import __version__
 from outrider.cli.options import DEFAULT_CONFIG
 from outrider.cli.plurals import counted
 from outrider.config.security import write_secret
@@ -252,8 +253,8 @@ def chart_values(name: str, alertmanager: str, mode: str = "observe") -> str:
         "  # observe: record faults; advise: act after an approval; act: restart jobs",
         f"  mode: {mode}",
         "images:  # build them first, see docs/how-to/kubernetes.md",
-        "  agent: REGISTRY/outrider-agent:0.1.0",
-        "  witness: REGISTRY/outrider-witness:0.1.0",
+        f"  agent: REGISTRY/outrider-agent:{__version__}",
+        f"  witness: REGISTRY/outrider-witness:{__version__}",
         "nodes:",
         "  selector: nvidia.com/gpu.present=true",
         "jobs:",

@@ -3,6 +3,7 @@
 `make docs` checks the links between pages.
 """
 
+import importlib
 import os
 import re
 import subprocess
@@ -70,3 +71,13 @@ def test_readme_is_short_and_its_links_lead_somewhere() -> None:
     assert [
         link for link in re.findall(r"\]\(([^)#:]+)[)#]", text) if not (ROOT / link).exists()
     ] == []
+
+
+def test_the_python_api_has_the_names_that_its_page_lists() -> None:
+    rows = re.findall(
+        r"(?m)^\| `([\w.]+)` \| (.*?) \|", (ROOT / "docs/reference/python.md").read_text()
+    )
+    assert len(rows) > 5
+    for module, names in rows:
+        for name in re.findall(r"`(\w+)`", names):
+            assert hasattr(importlib.import_module(module), name), f"{module}.{name}"
