@@ -115,8 +115,9 @@ class EventFilter:
 
     def observe(self, council: CouncilLike, event: Any, now: float) -> list[Decision]:
         """Give one event to the council, or the list of votes on one fault. Raise as it does."""
-        names = {_event_name(one): one for one in (event if isinstance(event, list) else [event])}
-        fresh = [one for name, one in names.items() if name not in self._poison]
+        fresh = event if isinstance(event, list) else [event]
+        if self._poison:  # a name costs more than most events
+            fresh = [one for one in fresh if _event_name(one) not in self._poison]
         if not fresh:
             return []
         try:
@@ -124,7 +125,7 @@ class EventFilter:
                 return council.observe_votes(fresh, now)
             return council.observe(event, now)
         except Exception:
-            self._poison.update(list(names)[: POISON_MAX - len(self._poison)])
+            self._poison.update(map(_event_name, fresh[: POISON_MAX - len(self._poison)]))
             raise
 
 
@@ -267,7 +268,8 @@ class Leader:
         #: Rows of the outbox whose outcome the council does not know yet, by decision id.
         self._actions: dict[str, OutboxRow] = {}
         self._in_force: InForce = {}
-        self._signals: list[Signal] = []
+        #: For the next turn, by what they say: thousands of ranks report the same.
+        self._signals: dict[str, Signal] = {}
         self._recent = RecentSignals()
         self._waits = SnapshotWaits(policy or Policy())
         self._marks = RecoveryMarks()
@@ -294,9 +296,13 @@ class Leader:
             self._recent.add(signal)
         if self._council is None:
             return
-        if signal.kind in COUNCIL_KINDS and len(self._signals) < SIGNALS_MAX:
-            self._signals.append(signal)
-            self.wake.set()
+        key = _council_key(signal) if signal.kind in COUNCIL_KINDS else None
+        # The phases of a large job's ranks must not keep the commit of a snapshot out.
+        room = SIGNALS_MAX if signal.kind == "phase" else 2 * SIGNALS_MAX
+        if key is not None and len(self._signals) < room:
+            self._signals.setdefault(key, signal)
+            if signal.kind != "phase":  # those can wait for the next look at the ledger
+                self.wake.set()
         self._marks.add(signal, self._records)
 
     def readings(self) -> Iterable[Reading]:
@@ -424,7 +430,7 @@ class Leader:
         self.backlog = VoteBacklog()
         self._advanced_t = None
         self._in_force = stored_commands(stored)
-        self._signals = self._recent.all()
+        self._signals = {f"recent {at}": one for at, one in enumerate(self._recent.all())}
         self._council = council
         log.info("leads", term=self.term, fence=fence, restored=state.council is not None)
 
@@ -460,8 +466,8 @@ class Leader:
         self._votes_read, votes = await self._ledger.read_votes(self._votes_read)
         controls = await self._ledger.controls(self._jobs_read)
         turn = Turn([], [], {}, [])
-        signals = self._new_jobs(controls, now) + self._signals
-        self._signals = []
+        signals = [*self._new_jobs(controls, now), *self._signals.values()]
+        self._signals = {}
         for signal in signals:
             turn.decisions += self._filter.observe(council, signal, now)
             turn.effects |= snapshot_effects(signal, self._actions.values())
@@ -625,6 +631,16 @@ class Leader:
         ]
         for name in closed[: max(0, len(closed) - RECORDS_MAX)]:
             del self._records[name]
+
+
+def _council_key(signal: Signal) -> str | None:
+    """Return what a signal tells the council, the same for repetitions; None: nothing."""
+    data = signal.data
+    if signal.kind == "phase":
+        return f"phase {id(signal)}"  # each rank has its own
+    if data.get("state") not in ("committed", "skipped"):
+        return None
+    return f"{signal.job!r} {signal.value} {data['state']} {data.get('fence')}"
 
 
 def _restarts(decision: Decision) -> bool:

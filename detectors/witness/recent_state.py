@@ -8,6 +8,7 @@ import math
 from collections import OrderedDict, deque
 from collections.abc import Container, Mapping
 from dataclasses import dataclass, field
+from itertools import islice
 from typing import Any, Final
 
 import msgspec
@@ -380,6 +381,8 @@ class RecentState:
         started_again = history.ended_t is not None and signal.kind == "job"
         start = (str(signal.data.get("launch") or ""), attempt)
         known = (history.launch, history.attempt)
+        if start == known and not started_again:
+            return True
         if is_earlier_start(start, known) and not started_again:
             return False
         if is_later_start(start, known) or started_again:
@@ -434,7 +437,7 @@ class RecentState:
             text = str(signal.data.get("state", ""))
         else:
             text = str(signal.data.get("reason") or signal.value)
-        for mark in list(history.marks)[-4:]:
+        for mark in islice(reversed(history.marks), 4):
             if (mark.kind, mark.text, mark.step) == (signal.kind, text, signal.value):
                 mark.count += 1
                 return

@@ -121,7 +121,7 @@ class WitnessSection(Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
     signals_queue_max: int = 50_000
     #: Half of the room for a witness's journal, compressed, in bytes. `status` warns if the room
     #: lasts for less than a day. 0: no journal.
-    journal_bytes_max: int = 3 << 30
+    journal_bytes_max: int = 4 << 30
     #: Hours for which the journal is kept. What led to a confirmed incident is kept as long as the
     #: ledger has the incident, in up to `journal_bytes_max`. More than 0.
     journal_hours: float = 48.0

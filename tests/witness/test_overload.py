@@ -1,9 +1,11 @@
 """A witness with too many steps sheds some and says so; faults and progress never wait."""
 
+import asyncio
 import math
 
+from detectors.witness.api.turns import BATCHES_A_TURN, Turns, has_fault
 from detectors.witness.routine_queue import WARNING_SECONDS, RoutineQueue
-from outrider.signals import Signal
+from outrider.signals import Signal, encode_batch
 
 NODES = [f"n{number}" for number in range(100)]
 
@@ -69,3 +71,26 @@ def test_a_fault_waits_only_for_what_its_own_node_said_before(clock):
         ("n91", 2),
         ("n91", 2),
     ]
+
+
+async def test_a_turn_of_the_loop_handles_few_batches_in_their_order():
+    turns, done, each_turn = Turns(), [], []
+
+    async def batch(number):
+        await turns.wait()
+        done.append(number)
+
+    tasks = [asyncio.create_task(batch(number)) for number in range(100)]
+    tasks[50].cancel()
+    while len(done) < 99:
+        before = len(done)
+        await asyncio.sleep(0)
+        each_turn.append(len(done) - before)
+    assert max(each_turn) == BATCHES_A_TURN and done == sorted(done)
+
+
+def test_batches_with_the_cause_of_a_fault_are_recognized():
+    ended = Signal(t=0.0, kind="process_exit", value=-9, data={"reason": "cancelled"})
+    assert not has_fault(encode_batch([ended, Signal(t=0.0, kind="step", text="xid")]))
+    assert has_fault(encode_batch([ended, Signal(t=0.0, kind="process_exit", value=-9)]))
+    assert has_fault(encode_batch([ended, Signal(t=0.0, kind="xid", value=79)]))

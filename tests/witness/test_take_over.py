@@ -111,7 +111,7 @@ async def test_a_snapshot_committed_before_a_change_of_leader_is_done(office: Of
     await office.ledger.put_control(Control(kind="job", key="j1", body=encoded(over)))
     await office.turn()
     await office.begin()
-    assert office.leader._signals == [], "of a job that is over nothing is kept"
+    assert not office.leader._signals, "of a job that is over nothing is kept"
 
 
 async def test_a_restart_uses_the_ranks_of_the_newest_attempt_in_the_ledger(office: Office) -> None:

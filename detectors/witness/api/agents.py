@@ -7,6 +7,7 @@ import msgspec
 from aiohttp import web
 
 from detectors.witness.api.server import Pages, Refusal, Role, answer, number
+from detectors.witness.api.turns import Turns, has_fault
 from detectors.witness.job_descriptions import BatchDecoder
 from detectors.witness.node_rights import NodeRights
 from detectors.witness.order_board import OrderBoard
@@ -217,6 +218,7 @@ def add_routes(
     """
     limit = RateLimit(float(rate_max), clock.monotonic())
     node_rates = NodeRates(rate_max)
+    turns = Turns()
 
     def charge(sender: str | None, body: bytes, now: float) -> None:
         """Count a batch before it is decoded. It may hold the signals of one second."""
@@ -234,10 +236,15 @@ def add_routes(
     async def post_signals(request: web.Request) -> web.Response:
         sender = pages.caller(request).node
         body = await request.read()
+        arrived = clock.monotonic()
+        if not has_fault(body):
+            await turns.wait()
         now = clock.monotonic()
         charge(sender, body, now)
         try:
             sent = float(request.headers[SENT_HEADER]) if SENT_HEADER in request.headers else None
+            if sent is not None:
+                sent += now - arrived  # the signals have aged while they waited
             boot = request.headers.get(BOOT_HEADER)
             signals, last = intake.decode(body, now, sent, boot, sender)
         except (ValueError, *UNREADABLE) as error:

@@ -1,0 +1,58 @@
+"""Keep the turns of the event loop short while thousands of nodes send at once.
+
+A vote, a commit and the renewal of a lease each take dozens of turns. If a turn handled all waiting
+requests, a fault during a restart would wait dozens of times for them, and the leader would lose
+its lease. So only a few batches are handled in one turn, and those with a fault go first.
+"""
+
+import asyncio
+from collections import deque
+from typing import Final
+
+import msgspec
+
+#: Batches without a fault in one turn: a few milliseconds of work.
+BATCHES_A_TURN: Final = 8
+
+
+def _marker(key: str, value: str) -> bytes:
+    return msgspec.msgpack.encode(key) + msgspec.msgpack.encode(value)
+
+
+_FAULTS: Final = tuple(
+    _marker("kind", kind) for kind in ("xid", "sxid", "kernel", "probe", "reclaim", "driver_call")
+)
+_EXIT: Final = _marker("kind", "process_exit")
+_ORDERED_EXIT: Final = _marker("reason", "cancelled")
+
+
+def has_fault(body: bytes) -> bool:
+    """Return whether a batch seems to report the cause of a fault, without decoding it."""
+    return any(one in body for one in _FAULTS) or body.count(_EXIT) > body.count(_ORDERED_EXIT)
+
+
+class Turns:
+    """Lets `BATCHES_A_TURN` callers go on in each turn of the event loop, in their order."""
+
+    def __init__(self) -> None:
+        self._passed = 0
+        self._waiting: deque[asyncio.Future[None]] = deque()
+
+    async def wait(self) -> None:
+        """Return at once if this turn has room, else in a later one."""
+        loop = asyncio.get_running_loop()
+        if not self._passed:
+            loop.call_soon(self._next_turn, loop)
+        if self._passed < BATCHES_A_TURN:
+            self._passed += 1
+            return
+        self._waiting.append(waiter := loop.create_future())
+        await waiter
+
+    def _next_turn(self, loop: asyncio.AbstractEventLoop) -> None:
+        self._passed = min(BATCHES_A_TURN, len(self._waiting))
+        for _ in range(self._passed):
+            if not (waiter := self._waiting.popleft()).done():
+                waiter.set_result(None)
+        if self._passed:
+            loop.call_soon(self._next_turn, loop)
