@@ -1,10 +1,10 @@
 """Notices from a cloud provider that it will take the node: spot reclaim, maintenance, reboots.
 
-Off unless the configuration names the provider. Faults: `node.reclaim`. Cost: one small request
+Off unless the configuration names the provider. Faults: `node.reclaim`. Cost: two small requests
 every 5 s. Privileges: access to the metadata service. Source: the documentation of each provider's
-instance metadata service: AWS (`spot/instance-action`; a token first), Google Cloud
-(`instance/preempted`, `instance/maintenance-event`), Azure (`scheduledevents`, API 2020-07-01, and
-`instance/compute/name`).
+instance metadata service: AWS (`spot/instance-action`, `events/maintenance/scheduled`; a token
+first), Google Cloud (`instance/preempted`, `instance/maintenance-event`), Azure (`scheduledevents`,
+API 2020-07-01, and `instance/compute/name`).
 """
 
 import calendar
@@ -36,14 +36,21 @@ ADDRESSES = {
 }
 #: Time from notice to end if the notice has none, by the providers' documentation.
 NOTICE_SECONDS = {"aws": 120.0, "gcp": 30.0, "azure": 30.0}
+#: Google announces the maintenance of a VM with GPUs an hour ahead.
+MAINTENANCE_SECONDS = 3600.0
+_AWS_EVENTS = ("instance-reboot", "system-reboot", "instance-stop", "instance-retirement")
 _AZURE_EVENTS = ("Preempt", "Terminate", "Redeploy", "Reboot")
 
 
 class Notice(NamedTuple):
-    """An announced event. `at`: when it happens, seconds since 1970; None: not announced."""
+    """An announced event. `at`: when it happens, seconds since 1970; None: not announced.
+
+    `seconds`: how long before it such a notice comes; None: as for a reclaim.
+    """
 
     event: str
     at: float | None = None
+    seconds: float | None = None
 
 
 class Provider(Collector):
@@ -85,7 +92,7 @@ class Provider(Collector):
                 notice = self._read_azure()
         if notice is None or not self._changes.is_due("notice", notice.event, now):
             return Readings()
-        seconds_left = NOTICE_SECONDS[self._provider]
+        seconds_left = notice.seconds or NOTICE_SECONDS[self._provider]
         if notice.at is not None:
             seconds_left = max(0.0, notice.at - time.time())
         data = {"event": notice.event, "provider": self._provider}
@@ -102,10 +109,22 @@ class Provider(Collector):
         headers = {"X-aws-ec2-metadata-token": self._token}
         text = self._get("/latest/meta-data/spot/instance-action", headers)
         if text is None:
-            return None
+            return self._read_aws_maintenance(headers)
         action = _parse_object(text, "spot/instance-action")
         event = f"spot {action.get('action', 'interruption')}"
         return Notice(event, _parse_time(action.get("time")))
+
+    def _read_aws_maintenance(self, headers: dict[str, str]) -> Notice | None:
+        """Return a scheduled event that is near. AWS announces them days ahead."""
+        text = self._get("/latest/meta-data/events/maintenance/scheduled", headers) or "[]"
+        events = _parse_object(f'{{"events": {text}}}', "events/maintenance/scheduled")["events"]
+        for event in events if isinstance(events, list) else ():
+            if isinstance(event, dict) and event.get("State") == "active":
+                at = _parse_time(event.get("NotBefore"))
+                is_near = at is not None and at - time.time() <= MAINTENANCE_SECONDS
+                if is_near and event.get("Code") in _AWS_EVENTS:
+                    return Notice(str(event["Code"]), at)
+        return None
 
     def _read_gcp(self) -> Notice | None:
         headers = {"Metadata-Flavor": "Google"}
@@ -113,7 +132,9 @@ class Provider(Collector):
         if preempted.strip().upper() == "TRUE":
             return Notice("preempted")
         event = self._get("/computeMetadata/v1/instance/maintenance-event", headers) or "NONE"
-        return None if event.strip() == "NONE" else Notice(event.strip().lower()[:60])
+        if event.strip() in ("NONE", "MIGRATE_ON_HOST_MAINTENANCE"):  # the VM runs on
+            return None
+        return Notice(event.strip().lower()[:60], seconds=MAINTENANCE_SECONDS)
 
     def _read_azure(self) -> Notice | None:
         path = "/metadata/scheduledevents?api-version=2020-07-01"

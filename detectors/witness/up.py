@@ -43,6 +43,7 @@ END_SECONDS = 5.0
 RESTART_SECONDS = (1.0, 30.0)
 #: A child that ran for this long had a good configuration, and its next wait is the shortest again.
 HEALTHY_SECONDS = 10.0
+SLOW_START_SECONDS = 180.0
 #: How often a witness is asked whether it answers, and how long that may take, seconds.
 POLL_SECONDS = 0.1
 ANSWER_SECONDS = 1.0
@@ -249,7 +250,9 @@ class ServiceChildren:
                 )
             self._children[name] = child
             status = await child.wait()
-            if time.monotonic() - started_t >= HEALTHY_SECONDS:
+            # On a busy machine a child may need long to find that its input is bad.
+            needed = SLOW_START_SECONDS if status == BAD_INPUT else HEALTHY_SECONDS
+            if time.monotonic() - started_t >= needed:
                 has_worked = True
                 delay = RESTART_SECONDS[0]
             if status == BAD_INPUT and not has_worked:

@@ -117,6 +117,11 @@ class Launcher:
             if options.agent
             else None
         )
+        if not options.agent and not options.node_rank and "SLURM_JOB_ID" in os.environ:
+            self._say(
+                "no agent's socket is in sight, so no site watches this job; a container needs "
+                "--container-mounts=/run/outrider:/run/outrider:ro"
+            )
         # Another program may start its ranks where this launcher's folders do not exist.
         self._hang_sources = (
             HangSources(self._output.folder, {**os.environ, **options.environment})

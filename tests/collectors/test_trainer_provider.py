@@ -301,3 +301,30 @@ def test_invalid_metadata_answer_is_an_error(pages: Pages, tmp_path: Path) -> No
 def test_not_supported_by_default(tmp_path: Path) -> None:
     assert isinstance(Provider(make_context(tmp_path), CallTracker()).supported(), NotSupported)
     assert isinstance(Trainer(make_context(tmp_path), CallTracker()).supported(), NotSupported)
+
+
+def scheduled(hours: float, state: str = "active") -> str:
+    stamp = time.strftime("%d %b %Y %H:%M:%S GMT", time.gmtime(time.time() + hours * 3600))
+    return json.dumps([{"Code": "system-reboot", "NotBefore": stamp, "State": state}])
+
+
+@pytest.mark.parametrize(
+    ("provider", "answer", "events"),
+    [
+        ("gcp", lambda: "MIGRATE_ON_HOST_MAINTENANCE", []),
+        ("gcp", lambda: "TERMINATE_ON_HOST_MAINTENANCE", ["terminate_on_host_maintenance"]),
+        ("aws", lambda: scheduled(0.9), ["system-reboot"]),
+        ("aws", lambda: scheduled(240), []),
+        ("aws", lambda: scheduled(-1, "completed"), []),
+    ],
+)
+def test_maintenance_counts_if_it_ends_the_vm_soon(pages, tmp_path, provider, answer, events):
+    pages.texts["/latest/api/token"] = "secret"
+    pages.texts["/latest/meta-data/events/maintenance/scheduled"] = answer()
+    pages.texts["/computeMetadata/v1/instance/maintenance-event"] = answer()
+    context = make_context(tmp_path, provider=provider, provider_url=pages.url)
+    collector = Provider(context, CallTracker())
+    signals = collector.read(0.0).signals
+    collector.close()
+    assert [one.data["event"] for one in signals] == events
+    assert all(2000 < one.value <= 3600 for one in signals)
