@@ -136,7 +136,9 @@ class DrillCluster:
 
     def job_environment(self) -> dict[str, str]:
         """Return the settings of the training script."""
+        is_light = self.job.device == DEVICE_TYPE and self.job.parallel != "pp"
         return {
+            **({"DRILL_LAYERS": "1"} if is_light else {}),
             "DRILL_STEPS": str(self.steps),
             "DRILL_SEED": str(self.seed),
             "DRILL_OUT": str(self.site.records()),

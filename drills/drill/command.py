@@ -62,8 +62,8 @@ PARALLEL_KINDS = ("ddp", "fsdp2", "hsdp", "tp", "fsdp2-tp", "pp")
 PAIR = 2
 #: Faults that consist of several runs, each with its own expectation.
 PARTS = {"jitter": ("jitter", "jitter-all")}
-#: Longest duration of a run; the longest one (freeze) takes about 45 s on two free cores.
-RUN_SECONDS = 150.0
+#: Longest time in which a run makes no new step; a recovery takes about 40 s at most.
+STANDSTILL_SECONDS = 150.0
 #: How long an incident and its webhooks may come after the end of the job, seconds.
 SETTLE_SECONDS = 8.0
 Log = Callable[[str], None]
@@ -552,8 +552,9 @@ async def _play(
 
 async def _wait_for_end(cluster: DrillCluster, log: Log, name: str) -> None:
     """Wait until every rank of the newest attempt has ended successfully."""
-    deadline = time.monotonic() + RUN_SECONDS
+    deadline = time.monotonic() + STANDSTILL_SECONDS
     logged = 0.0
+    newest = -1
     while True:
         attempt = cluster.attempt
         status = cluster.exit_status()
@@ -563,18 +564,16 @@ async def _wait_for_end(cluster: DrillCluster, log: Log, name: str) -> None:
             raise DrillError(f"the job ended with status {status}; see {cluster.site.folder}")
         if time.monotonic() > deadline:
             raise DrillError(
-                f"the job did not end within {RUN_SECONDS:g} s (attempt {attempt}); "
+                f"the job made no new step for {STANDSTILL_SECONDS:g} s (attempt {attempt}); "
                 f"see {cluster.site.folder}"
             )
         if time.monotonic() - logged > 5.0:
             logged = time.monotonic()
-            log(f"{name}: attempt {attempt}, {_progress(cluster)}")
+            if (step := newest_step(cluster.site.records(), cluster.site.world)) > newest:
+                newest = step
+                deadline = logged + STANDSTILL_SECONDS
+            log(f"{name}: attempt {attempt}, step {max(step, 0)} of {cluster.steps}")
         await asyncio.sleep(0.05)
-
-
-def _progress(cluster: DrillCluster) -> str:
-    step = newest_step(cluster.site.records(), cluster.site.world)
-    return f"step {max(step, 0)} of {cluster.steps}"
 
 
 async def _wait_for_incident(cluster: DrillCluster, expected: Expectation) -> None:

@@ -178,12 +178,16 @@ def expectation(name: str, device: str) -> Expectation:
 
 
 async def wait_for_step(cluster: DrillCluster, step: int, seconds: float = 60.0) -> None:
-    """Wait until every rank has finished `step`; raises DrillError after `seconds`."""
+    """Wait until every rank has finished `step`; raises DrillError after `seconds` without one."""
     deadline = time.monotonic() + seconds
-    while newest_step(cluster.site.records(), cluster.site.world) < step:
+    before = -1
+    while (newest := newest_step(cluster.site.records(), cluster.site.world)) < step:
+        if newest > before:
+            before = newest
+            deadline = time.monotonic() + seconds
         if time.monotonic() > deadline:
             raise DrillError(
-                f"the job did not reach step {step} within {seconds:g} s; see "
+                f"the job made no step for {seconds:g} s before step {step}; see "
                 f"{cluster.site.folder / 'logs'}"
             )
         await asyncio.sleep(0.02)
