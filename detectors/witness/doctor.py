@@ -161,6 +161,7 @@ def check_targets(checked: CheckedNode) -> Iterator[CheckResult]:
         *alerts.kubernetes,
         *alerts.hosts,
         *alerts.commands,
+        *alerts.extensions,
     )
     names = [target.name for target in targets if not target.types or RESTART in target.types]
     if names:

@@ -8,6 +8,7 @@ from outrider.config.paths import SitePath
 from outrider.config.targets import (
     AlertmanagerTarget,
     CommandTarget,
+    ExtensionTarget,
     HostsTarget,
     KubernetesTarget,
     NodeRepairTarget,
@@ -118,6 +119,8 @@ class AlertsConfig(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True
     commands: tuple[CommandTarget, ...] = ()
     #: Receivers of OpenTelemetry traces.
     traces: tuple[TraceTarget, ...] = ()
+    #: Targets and schedulers of other packages.
+    extensions: tuple[ExtensionTarget, ...] = ()
     #: How nodes are repaired; the name of this target is `repair`.
     repair: NodeRepairTarget = NodeRepairTarget()
     #: Seconds between two readings of what other tools report of nodes in Slurm and Kubernetes.
@@ -188,6 +191,7 @@ class AlertsConfig(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True
             self.hosts,
             self.commands,
             self.traces,
+            self.extensions,
         )
         names = [target.name for group in groups for target in group]
         names += ["repair"] if self.repair.is_set else []

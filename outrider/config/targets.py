@@ -243,6 +243,35 @@ class HostsTarget(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True)
         check_attempts(self.timeout_seconds, self.attempts_max)
 
 
+class ExtensionTarget(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """A target or scheduler that a package registers by an entry point (`add-a-target.md`).
+
+    ```toml
+    [[alerts.extensions]]
+    name = "cluster"
+    kind = "lsf"
+    settings = { queue = "gpus" }
+    ```
+    """
+
+    #: Name in the outbox and the audit log.
+    name: str
+    #: Name of the entry point, in the group `outrider.targets` or `outrider.schedulers`.
+    kind: str
+    #: What that kind needs; it checks them when the deliverer starts. Name secrets by their files.
+    settings: dict[str, str | int | float | bool | list[str]] = {}
+    #: Types of webhooks to send (`webhooks.md`). Empty: all that this kind of target supports.
+    types: tuple[str, ...] = ()
+    #: Time-out of one request, in seconds. More than 0.
+    timeout_seconds: float = 5.0
+    #: Number of attempts, at least 1. Then the message becomes a dead letter, which
+    #: `outrider outbox retry` sends again.
+    attempts_max: int = 12
+
+    def __post_init__(self) -> None:
+        check_attempts(self.timeout_seconds, self.attempts_max)
+
+
 class CommandTarget(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """A program that carries out what no other target does, such as restarting an agent.
 
