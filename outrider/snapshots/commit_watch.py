@@ -88,8 +88,10 @@ class CommitWatch:
 
     def _from_note(self, note: bytes) -> CommitState:
         step, begun, unfinished, kind, text = json.loads(note)
+        manifest = None if step is None else self._spec.folder / step_name(step) / MANIFEST
         return CommitState(
-            None if step is None else self._spec.folder / step_name(step) / MANIFEST,
+            # The note may be that of an earlier start without a fence of its own.
+            manifest if manifest and manifest.exists() else None,
             frozenset(begun),
             tuple((name, size) for name, size in unfinished),
             _ERRORS.get(kind, SnapshotError)(text) if kind else None,
