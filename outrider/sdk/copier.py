@@ -47,6 +47,10 @@ class StateChangingError(SnapshotError):
     """The training changes the state too often for a copy beside it."""
 
 
+class DoubtedStepError(SnapshotError):
+    """The step may come from an aborted collective. After a slow step that is no failure."""
+
+
 class Copier:
     """Copies of one rank's state.
 
@@ -375,7 +379,7 @@ class Copier:
 
     def _check_trusted(self, step: int) -> None:
         if not self.steps.trusts(step):
-            raise SnapshotError(
+            raise DoubtedStepError(
                 "the last step ended after a stall or an error, perhaps by an aborted collective: "
                 "it is not saved until later steps have shown that the ranks still work together"
             )

@@ -17,6 +17,7 @@ from typing import Final
 
 from outrider import reliability
 from outrider.sdk.area import EACH_STEP, Label
+from outrider.sdk.copier import DoubtedStepError
 from outrider.sdk.log import NO_SNAPSHOTS, info, warn_once
 from outrider.sdk.snapshotter import FINAL, RankContext
 from outrider.sdk.writer import WriteRequest
@@ -208,6 +209,9 @@ class PeriodicSnapshots:
                 (EACH_STEP, _QUEUE_SECONDS) if self.copies_each_step else ("periodic", 0.0)
             )
             label = context.copier.copy(cause, seconds=0, queue_seconds=queue)
+        except DoubtedStepError as doubt:
+            info(f"the periodic snapshot of step {step} is left out: {doubt}", always=True)
+            return
         except SnapshotError as error:
             self._skip(step, str(error))
             return

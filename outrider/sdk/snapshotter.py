@@ -12,7 +12,7 @@ from typing import Any, Final, NotRequired, Protocol, TypedDict
 
 from outrider.sdk.area import Label
 from outrider.sdk.cells import CommandCell
-from outrider.sdk.copier import Copier, StateChangingError
+from outrider.sdk.copier import Copier, DoubtedStepError, StateChangingError
 from outrider.sdk.copy_wire import fetch_copy
 from outrider.sdk.log import info, warn_once
 from outrider.sdk.progress import Progress
@@ -100,7 +100,7 @@ class Snapshotter:
     def copy(self, cause: str, incident: str = "") -> Label | None:
         """Return a complete copy of the last finished step.
 
-        None: there is nothing to save, or it failed and the agent was notified.
+        None: there is nothing to save, the step is doubted, or it failed and the agent knows.
         """
         if self._nothing_to_save():
             return None
@@ -108,6 +108,9 @@ class Snapshotter:
         known = self._context.copier.newest()
         try:
             label = self._copy(cause)
+        except DoubtedStepError as doubt:  # a snapshot takes the copy that was made at the stall
+            info(f"no new copy of the state: {doubt}")
+            return None
         except SnapshotError as error:
             step = self._context.copier.last_step
             self._notify("failed", step, str(error), cause=cause, incident=incident or None)

@@ -21,7 +21,7 @@ from collections.abc import Callable
 from typing import Final, NamedTuple
 
 from outrider.sdk.area import EACH_STEP
-from outrider.sdk.copier import Copier
+from outrider.sdk.copier import Copier, DoubtedStepError
 from outrider.sdk.log import info, warn_once
 from outrider.snapshots.errors import SnapshotError
 
@@ -174,6 +174,8 @@ class StepCopier(threading.Thread):
             held.callback(request.copying.release)
             try:
                 self._copy(request.step, held.close)
+            except DoubtedStepError as doubt:
+                info(f"step {request.step} is not copied: {doubt}")
             except SnapshotError as error:
                 warn_once(
                     "each step", f"no copy of each step, so a restart may lose steps: {error}"

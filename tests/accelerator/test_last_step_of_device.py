@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 import torch
 import torch.distributed as dist
-from device_steps import DEVICE, causes, eventually, in_thread
+from device_steps import DEVICE, causes, eventually, in_thread, log_lines
 from sdk_schedules import plain, play_seeds
 
 import outrider
@@ -288,6 +288,25 @@ def test_later_steps_vouch_for_one_that_only_took_long(tmp_path: Path) -> None:
     job.step()
     torch.accelerator.synchronize()
     assert job.copy() == expected
+
+
+def test_a_slow_step_is_no_failed_snapshot(tmp_path: Path) -> None:
+    lines = log_lines()
+    job = Job(tmp_path, save_every=5)
+    states = []
+    job.run._side.notify_snapshot = lambda state, *_, **__: states.append(state)
+    for _ in range(3):
+        job.step()
+    torch.accelerator.synchronize()
+    with control.Hold():
+        job.step()
+        job.run.copier.note_stall()
+    torch.accelerator.synchronize()
+    job.step()
+    assert job.run._snapshotter.copy("stall") is None
+    assert states == []
+    (line,) = lines
+    assert "snapshot of step 4 is left out: the last step ended after a stall" in line
 
 
 def test_replays_of_a_captured_optimizer_count_as_steps(tmp_path: Path) -> None:
