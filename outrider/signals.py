@@ -301,6 +301,8 @@ class StepPayload(Payload):
 
     Attributes:
         age_s: time since the step finished.
+        pace_s: mean time from the end of one step to that of the next, since the last report.
+            None: `step_s` and `data_s` together.
         wait_s: time in collectives.
         data_s: time until the data loader gave a batch.
         lr: learning rate.
@@ -311,6 +313,7 @@ class StepPayload(Payload):
 
     step_s: Number | None = None
     age_s: Number | None = None
+    pace_s: _Positive | None = None
     compute_s: Number | None = None
     wait_s: Number | None = None
     data_s: Number | None = None

@@ -30,6 +30,8 @@ IDLE_SECONDS: Final = 600.0
 CLOCK_MARGIN: Final = 0.05
 #: The one reason for a lower clock that healthy GPUs have under load.
 USUAL_THROTTLE: Final = "sw_power_cap"
+#: Keys of a reading that are 0, empty or absent for a healthy GPU.
+SIGNS: Final = ("recovery_action", "fabric", "error")
 GPUS_MAX: Final = 128
 
 
@@ -126,7 +128,7 @@ class OutgoingSignals:
                 if isinstance(clock, NUMBER):
                     readings.clocks[gpu] = clock
             throttled = any(one != USUAL_THROTTLE for one in signal.data.get("throttle") or ())
-            if throttled or signal.data.get("recovery_action"):
+            if throttled or any(map(signal.data.get, SIGNS)):
                 readings.sign_t = now
         clocks = readings.clocks.values()
         if clocks and min(clocks) < self._clock_share * max(clocks):

@@ -31,6 +31,8 @@ PROGRESS_SECONDS = 1.0
 #: Pages are read at fixed intervals. A step that is early by this share of the reporting interval
 #: is reported now and not one read later; the next one is not due earlier for it.
 EARLY_SHARE = 0.1
+#: The time from step to step is sent if step and data time together differ from it by this share.
+PACE_SHARE = 0.02
 #: While no slot comes or goes, membership is checked again at this interval, so that `ChangeFilter`
 #: can repeat it every five minutes.
 MEMBERSHIP_CHECK_SECONDS = 10.0
@@ -76,6 +78,7 @@ class ProgressReporter:
         self._data = data
         self._step_seconds = step_seconds
         self._step = -1
+        self._end_ns = 0
         self._step_due = -math.inf
         self._phase_sent_at = -math.inf
         self._phase: tuple[str, str] = ("", "")
@@ -104,9 +107,16 @@ class ProgressReporter:
         self.pending = trainer.step > self._step
         if self.pending and now >= self._step_due - EARLY_SHARE * self._step_seconds:
             self.pending = False
+            data = _step_data(trainer, now)
+            if self._step >= 0 and trainer.phase_ns <= self._end_ns < trainer.end_ns:
+                # A script may wait outside its steps, for its device or for data.
+                pace = (trainer.end_ns - self._end_ns) / (trainer.step - self._step) / 1e9
+                if abs(pace - data["step_s"] - data.get("data_s", 0.0)) > PACE_SHARE * pace:
+                    data["pace_s"] = max(round(pace, 6), 1e-6)
             self._step = trainer.step
+            self._end_ns = trainer.end_ns
             self._step_due = max(self._step_due, now) + self._step_seconds
-            signals.append(self._signal("step", trainer.step, _step_data(trainer, now), now))
+            signals.append(self._signal("step", trainer.step, data, now))
         phase = (trainer.phase, side.situation if side else "running")
         progressed = trainer.progress != self._progress and trainer.phase != "train"
         progress_due = progressed and now - self._phase_sent_at >= PROGRESS_SECONDS and not signals

@@ -650,6 +650,8 @@ class ClusterState:
                 state.rank_step[member], state.rank_began[member] = step, began
         state.newest = step > state.step
         if state.newest:
+            if seconds is not None:
+                seconds = payload.pace_s or seconds + (payload.data_s or 0.0)
             self._advance(state, step, finished, began, seconds, now)
         return state
 

@@ -34,7 +34,7 @@ class ReadingLimits(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fi
     #: Share of the median loss by which a spike must exceed it. Twice as much is required until a
     #: job has reported 20 losses.
     loss_spike_ratio: float = 0.15
-    #: Number of reports in a row after which a spike has diverged, and operators are notified. More
+    #: Number of reports in a row after which a spike that is not healing pages. More
     #: than 0. `outrider inspect` needs 3 at most.
     loss_diverged_reports: int = 25
     #: Number of reports over which a loss must hardly change to be flat (`job.loss_stagnant`). 2
@@ -46,7 +46,7 @@ class ReadingLimits(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fi
 
     # --- Pace ---
     #: A rank is a straggler (`job.straggler`) if its own work takes this many times that of the
-    #: median rank, in five of six steps. More than 1.
+    #: median rank with the same work, in five of six steps. More than 1.
     straggler_ratio: float = 1.12
     #: Minimum by which its work must take longer, in seconds.
     straggler_seconds_min: float = 0.02

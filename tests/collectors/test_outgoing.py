@@ -50,7 +50,14 @@ def test_a_healthy_node_sends_its_steps_and_a_reading_a_minute(reads_summaries, 
 
 
 @pytest.mark.parametrize(
-    "sign", [{"sm_mhz": 1700}, {"throttle": ["hw_thermal"]}, {"recovery_action": 1}]
+    "sign",
+    [
+        {"sm_mhz": 1700},
+        {"throttle": ["hw_thermal"]},
+        {"recovery_action": 1},
+        {"fabric": ["route_unhealthy"]},
+        {"error": "unknown"},
+    ],
 )
 def test_every_reading_with_a_sign_of_trouble_is_sent_and_its_end(sign):
     node = Node()

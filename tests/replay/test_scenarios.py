@@ -273,26 +273,28 @@ def test_flight_records_name_the_missing_rank() -> None:
     assert (incident["fault"], incident["subject"]["rank"], incident["response"]) == (
         "job.hang",
         5,
-        "restart",
+        "page",
     )
 
 
 @pytest.mark.parametrize(
     ("nodes", "is_taken_out"),
-    [("n1 n2", False), ("n1 n2 n2", False), ("n1 n1 n2 n2", True), ("n1 n2 n3", True)],
+    [("n1 n2", False), ("n1 n1 n2", False), ("n1 n1 n2 n2", True), ("n1 n2 n3", True)],
 )
 def test_records_of_one_node_take_no_other_out(nodes: str, is_taken_out: bool) -> None:
     head = header(until=200)
     slots = [[node, rank % 2] for rank, node in enumerate(nodes.split())]
     head["jobs"][0] |= {"slots": slots, "groups": {"dp": [list(range(len(slots)))]}}
+    head["jobs"][0]["limits"] = {"train_s": 90}
+    last = len(slots) - 1
     records = [
         {"t": 90, "kind": "flight_record", "job": "j1", "rank": rank}
-        | {"data": {"dp": {"enqueued": 50 if rank else 49, "completed": 49}}}
+        | {"data": {"dp": {"enqueued": 49 if rank == last else 50, "completed": 49}}}
         for rank in range(len(slots))
     ]
     lines = run(head, pause(40, "n1", None, data={"heartbeats": False, "steps": True}), *records)
     done = {line["action"] for line in lines if line["event"] == "action"}
-    assert final(lines)[0]["subject"]["rank"] == 0
+    assert final(lines)[0]["subject"]["rank"] == last
     assert ("restart" in done, "quarantine" in done) == (True, is_taken_out)
 
 

@@ -12,6 +12,7 @@ count: the ranks have gone on since.
 
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
+from math import inf
 
 from detectors.core.collective_waits import timeout_record
 from detectors.core.engine_memory import EngineMemory
@@ -93,7 +94,9 @@ class HangRule(Rule):
         self._timeouts: dict[str, list[tuple[float, Evidence]]] = {}
         #: Job -> rank -> state of its process, a key of `STUCK_STATES`.
         self._stuck: dict[str, dict[int, str]] = {}
-        self._wake()
+        #: Job -> when it is judged next; one that is absent is judged with the next one.
+        self._judge_t: dict[str, float] = {}
+        self.wake_at(0.0)
 
     # --- what comes in ---
 
@@ -111,19 +114,20 @@ class HangRule(Rule):
         """Handle a new step; the first ones give the job its pace."""
         self._progressed(state, now)
         if state.steps_seen <= PACE_STEPS + 1:
-            self._wake()
+            self._wake(state)
 
     def phase_reported(self, state: JobState, now: float) -> None:
         """Handle a phase, which has its own limit."""
         if state.moved_t == now:
             self._progressed(state, now)
-        self._wake()
+        self._wake(state)
 
     def job_described(self, state: JobState, now: float) -> None:
-        self._wake()
+        self._wake(state)
 
     def recall(self, memory: EngineMemory, now: float) -> None:
-        self._wake()
+        self._judge_t.clear()
+        self.wake_at(0.0)
 
     def node_returned(self, node: str, now: float) -> None:
         """Restart the time-outs of jobs on a node that sends heartbeats again."""
@@ -164,11 +168,16 @@ class HangRule(Rule):
             self._stuck,
         ):
             table.pop(state.name, None)
-        self._wake()
+        self._wake(state)
 
-    def _wake(self) -> None:
-        """Judge all jobs soon: a phase, a first pace or a new job may bring a deadline forward."""
-        self.wake_at(0.0)
+    def _wake(self, state: JobState) -> None:
+        """Judge a job soon: a phase or a first pace may bring its deadline forward."""
+        self._judge_at(state, 0.0)
+
+    def _judge_at(self, state: JobState, when: float) -> None:
+        if when < self._judge_t.get(state.name, inf):
+            self._judge_t[state.name] = when
+            self.wake_at(when)
 
     def _timeout(self, signal: Signal, payload: CollectiveTimeoutPayload, now: float) -> None:
         """Handle a collective of a rank that timed out.
@@ -221,7 +230,7 @@ class HangRule(Rule):
         behind = Behind(observed_t(signal, payload, now), rank, text, waits)
         self._positions_of(state).add_behind((payload.peer, signal.process, rank), behind)
         if state.name in self.suspected:
-            self.wake_at(now + TOGETHER_SECONDS)  # the answer may name more
+            self._judge_at(state, now + TOGETHER_SECONDS)  # the answer may name more
 
     def _stacks(self, signal: Signal, payload: StacksPayload, now: float) -> None:
         """Handle the stacks of a node's ranks."""
@@ -248,7 +257,7 @@ class HangRule(Rule):
         if state.size <= AT_ONCE_RANKS:
             self._judge_jobs([state], now)
         else:
-            self.wake_at(now + TOGETHER_SECONDS)
+            self._judge_at(state, now + TOGETHER_SECONDS)
 
     def _process(self, signal: Signal, payload: KernelPayload, now: float) -> None:
         """Note that a rank's process is stopped or blocked in the kernel, or runs again."""
@@ -286,8 +295,11 @@ class HangRule(Rule):
     # --- time ---
 
     def advance(self, now: float) -> None:
-        """Judge every job."""
-        states = (self.cluster.jobs[name] for name in sorted(self.cluster.jobs))
+        """Judge the jobs whose time has come."""
+        jobs = self.cluster.jobs
+        later = self._judge_t = {job: t for job, t in self._judge_t.items() if t > now}
+        self.wake_at(min(later.values(), default=inf))
+        states = (jobs[name] for name in sorted(jobs.keys() - later.keys()))
         self._judge_jobs(
             [one for one in states if one.reported and not one.ended and one.outcome is None], now
         )
@@ -347,7 +359,7 @@ class HangRule(Rule):
         soft_t, hard_t = state.moved_t + (hard if soft is None else soft), state.moved_t + hard
         for when in (soft_t, hard_t):
             if when > now:
-                self.wake_at(when)
+                self._judge_at(state, when)
         if self.thresholds.is_ongoing:
             self._ask_ranks(
                 state, max(soft_t - ASK_AHEAD_SECONDS, (state.moved_t + soft_t) / 2), now
@@ -356,7 +368,7 @@ class HangRule(Rule):
             return None
         if self._node_first(state, now):
             # Also past the limit: a restart now would start the job on the silent node again.
-            self.wake_at(now + 1.0)
+            self._judge_at(state, now + 1.0)
             return None
         phase = state.phase or ("train" if state.stepping else "init")
         text = f"{state.name} has made no progress in {phase} for {now - state.moved_t:.0f} s"
@@ -364,13 +376,13 @@ class HangRule(Rule):
             text += f" (its usual step takes {state.steps.value:.2f} s)"
         is_new = state.name not in self.suspected
         self._suspect(state, phase, text, now >= hard_t, now)
-        self.wake_at(now + AGAIN_SECONDS)
+        self._judge_at(state, now + AGAIN_SECONDS)
         return text if is_new else None
 
     def _ask_ranks(self, state: JobState, first_t: float, now: float) -> None:
         """From `first_t` on, ask the ranks of a job that stands where they are."""
         if now < first_t:
-            self.wake_at(first_t)
+            self._judge_at(state, first_t)
             return
         asked = self._requests.get(state.name)
         if asked is None or (asked.step, asked.moved_t) != (state.step, state.moved_t):
@@ -387,7 +399,7 @@ class HangRule(Rule):
             asked.next_t = now + ASK_AGAIN_SECONDS[min(asked.in_stall, len(ASK_AGAIN_SECONDS) - 1)]
             asked.in_step += 1
             asked.in_stall += 1
-        self.wake_at(asked.next_t)
+        self._judge_at(state, asked.next_t)
 
     def _node_first(self, state: JobState, now: float) -> bool:
         """Return whether a silent node of the job is being judged.
@@ -408,7 +420,7 @@ class HangRule(Rule):
         # seconds for the right one.
         settled_t = positions.settled_t(state.size)
         if now < settled_t:
-            self.wake_at(settled_t)
+            self._judge_at(state, settled_t)
         odd = self._odd_gpu(state.node_ranks, state.progress_t, now) or self._odd.get(state.name)
         if odd is not None and odd[0].job == state.name:
             self._odd[state.name] = odd
@@ -463,4 +475,4 @@ class HangRule(Rule):
         self.suspicions.retract_subject(
             fault, Subject(job=state.name), now, reason, state.incarnation
         )
-        self._wake()
+        self._wake(state)

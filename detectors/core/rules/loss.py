@@ -1,6 +1,6 @@
 """Detect bad figures of training.
 
-A loss may be NaN, missing, far too high, or stay the same.
+A loss may be NaN, missing or far too high, stay the same, stop falling, or stay above its best.
 
 A loss never moves a node: it does not say whether data, program or a GPU spoiled it.
 """
@@ -12,10 +12,11 @@ from dataclasses import dataclass, field
 
 from msgspec import UNSET
 
+from detectors.core.loss_course import BLOCK_REPORTS, BestLevel, Trend, is_healing
 from detectors.core.rules.base import RuleContext
 from detectors.core.state import JobState
 from outrider.incidents import VoteDetails, confirmation
-from outrider.signals import NUMBER, Signal, StepPayload, Subject, as_figure
+from outrider.signals import NUMBER, PRINTED, Signal, StepPayload, Subject, as_figure
 
 #: Equal losses in a row that are no chance, by the significant digits that are reported; with more
 #: digits `EQUAL_STEPS_FINE`. From report to report a loss changes by about 1 %, so two losses of d
@@ -52,6 +53,9 @@ WINDOW, REFRESH_REPORTS = 64, 8
 #: Flat against its own history: changes that are this share of what they were, or a spread that is
 #: less than this share of the loss itself.
 FLAT_SHARE, FLAT_SPREAD = 0.02, 2e-4
+#: Reports in a row with a gradient norm of 0 after which nothing is learnt; one batch may have no
+#: gradient. `resume.py` judges a learning rate of 0.
+ZERO_REPORTS = 15
 #: Fewer ranks that agree are no majority against one.
 REPLICAS_MIN = 4
 #: Steps in which all replicas agreed before one that differs is a fault.
@@ -59,8 +63,20 @@ AGREED_STEPS = 8
 #: Steps remembered at which earlier attempts of a job were spoiled.
 SPOILED_MAX = 64
 
+#: Reasons for `job.loss_stagnant`; a later one says more.
+_STAGNANT = ("", "trend", "flat", "equal", "idle")
 #: Loss and gradient norm of one rank in one step.
 _Figures = tuple[float, float | None]
+
+
+@dataclass(slots=True)
+class _Course:
+    """What is known of a job's run, over all of its attempts."""
+
+    trend: Trend = field(default_factory=Trend)
+    level: BestLevel = field(default_factory=BestLevel)
+    #: Whether it has reported a gradient norm above 0: without clipping, some trainers never do.
+    has_norm: bool = False
 
 
 @dataclass(slots=True)
@@ -70,6 +86,7 @@ class _Series:
     incarnation: str
     #: The newest losses, as many as make a flat one.
     recent: deque[float]
+    course: _Course
     first_step: int = -1
     step: int = -1
     #: Losses reported, and the rank that reported the last one.
@@ -77,7 +94,7 @@ class _Series:
     reporter: int | None = None
     missing: int = 0
     longest_gap: int = 0
-    #: Why the loss is suspected to be stagnant: "equal" or "flat"; empty: it is not.
+    #: Why the loss is suspected to be stagnant, one of `_STAGNANT`; empty: it is not.
     stagnant: str = ""
     equal: int = 1
     longest_equal: int = 1
@@ -87,7 +104,12 @@ class _Series:
     skipped: int = 0
     #: Steps in a row in which a rank reported a gradient norm that is not finite.
     bad_norms: dict[int | None, int] = field(default_factory=dict)
+    #: Reports in a row with a gradient norm of 0.
+    idle: int = 0
     above: int = 0
+    #: By how much the newest losses of a spike are too high, and whether it has paged.
+    rises: deque[float] = field(default_factory=lambda: deque(maxlen=WINDOW))
+    has_diverged: bool = False
     #: Losses that are no jump, and the changes between them.
     losses: deque[float] = field(default_factory=lambda: deque(maxlen=WINDOW))
     changes: deque[float] = field(default_factory=lambda: deque(maxlen=WINDOW))
@@ -138,7 +160,10 @@ class LossRule:
         series = self._series.get(state.name)
         if series is None or series.incarnation != state.incarnation:
             recent = deque[float](maxlen=self.policy.loss_flat_reports)
-            series = self._series[state.name] = _Series(state.incarnation, recent)
+            # A job that goes back before its best level is another run, or repeats this one.
+            resumes = series and isinstance(step, NUMBER) and step > series.course.level.best.step
+            course = series.course if series and resumes else _Course()
+            series = self._series[state.name] = _Series(state.incarnation, recent, course)
         if not isinstance(step, NUMBER):
             return
         has_loss = payload.loss is not UNSET
@@ -168,6 +193,9 @@ class LossRule:
         if series.first_step < 0:
             series.first_step = int(step)
         series.step = int(step)
+        # A log rounds small numbers to 0.
+        if norm is not None and self.thresholds.is_ongoing and signal.source not in PRINTED:
+            self._norm(state, series, norm, now)
         if has_loss:
             series.reported += 1
             series.reporter = signal.rank
@@ -301,8 +329,8 @@ class LossRule:
                     self._equal(state, series, now)
             else:
                 series.longest_equal = max(series.longest_equal, series.equal)
-                if series.stagnant == "equal":
-                    self._changes_again(state, series, now)
+                if series.stagnant:
+                    self._not_stagnant(state, series, "equal", "the loss changes again", now)
                 series.equal = 1
             if loss > series.calm or above:
                 self._jump(state, series, loss, now)
@@ -315,8 +343,12 @@ class LossRule:
             series.zeros = 0
             if series.nan is not None:
                 self._healed(state, series, now)
-        if above == 0 or above > self.policy.loss_diverged_reports * 4:
+        if above == 0:
             series.losses.append(loss)
+            if series.course.trend.add(series.step, loss):
+                self._trend(state, series, now)
+        if series.course.level.add(series.step, loss, series.changes):
+            self._level(state, series, now)
         series.last = loss
         series.recent.append(loss)
         if series.reported % REFRESH_REPORTS == 0 and series.changes:
@@ -324,9 +356,55 @@ class LossRule:
             series.calm = middle + self.policy.loss_spike_ratio / 2 * abs(middle)
             self._flat(state, series, now)
 
-    def _changes_again(self, state: JobState, series: _Series, now: float) -> None:
-        series.stagnant = ""
-        self._retract(state, series, "job.loss_stagnant", now, "the loss changes again")
+    def _norm(self, state: JobState, series: _Series, norm: float, now: float) -> None:
+        """Judge a gradient norm of 0: direct evidence that nothing is learned."""
+        if norm:
+            series.course.has_norm = True
+            series.idle = 0
+            if series.stagnant:
+                self._not_stagnant(state, series, "idle", "there are gradients again", now)
+        elif series.course.has_norm:
+            series.idle += 1
+            if series.idle == ZERO_REPORTS:
+                text = f"the gradient norm has been 0 in {series.idle} reports: nothing is learnt"
+                self._stagnant(state, series, "idle", text, "zero_norm", "page", now)
+
+    def _trend(self, state: JobState, series: _Series, now: float) -> None:
+        if text := series.course.trend.stagnation:
+            text += "; that is a trend alone, which a run that has converged has too"
+            self._stagnant(state, series, "trend", text, "trend", "watch", now)
+        else:
+            self._not_stagnant(state, series, "trend", "the loss changes again", now)
+
+    def _level(self, state: JobState, series: _Series, now: float) -> None:
+        """Judge a loss by its best level; a spike that is under way has its own report."""
+        if text := series.course.level.divergence:
+            if not series.has_diverged:
+                self._suspect(state, "job.loss_spike", now, text, "above_best", response="page")
+        elif not series.above:
+            self._retract(state, series, "job.loss_spike", now, "the loss is back")
+
+    def _stagnant(
+        self,
+        state: JobState,
+        series: _Series,
+        why: str,
+        text: str,
+        code: str,
+        response: str | None,
+        now: float,
+    ) -> None:
+        """Suspect a stagnant loss, unless that is suspected for a reason that says more."""
+        if _STAGNANT.index(why) > _STAGNANT.index(series.stagnant):
+            series.stagnant = why
+            self._suspect(state, "job.loss_stagnant", now, text, code, response=response)
+
+    def _not_stagnant(
+        self, state: JobState, series: _Series, why: str, reason: str, now: float
+    ) -> None:
+        if series.stagnant == why:
+            series.stagnant = ""
+            self._retract(state, series, "job.loss_stagnant", now, reason)
 
     def _zero(self, state: JobState, series: _Series, now: float) -> None:
         """Judge a loss of exactly 0, which means NaN where the loss was real before."""
@@ -350,12 +428,11 @@ class LossRule:
         known = not history or (series.reported - series.equal >= history and any(series.changes))
         if not known:
             needed = max(needed, NEVER_CHANGED_STEPS)
-        if series.equal >= needed and series.stagnant != "equal":
-            series.stagnant = "equal"
+        if series.equal >= needed:
             text = f"the loss has been exactly {series.last} for {series.equal} steps"
             code = "exactly_equal" if known else "never_changed"
             response = None if known else "watch"
-            self._suspect(state, "job.loss_stagnant", now, text, code, response=response)
+            self._stagnant(state, series, "equal", text, code, response, now)
 
     def _flat(self, state: JobState, series: _Series, now: float) -> None:
         """Judge a loss that still changes, and hardly."""
@@ -377,13 +454,12 @@ class LossRule:
         ):
             share = changes / series.first_changes
             text = f"the loss changes by {share:.1%} of what it changed in the beginning"
-        if text and not series.stagnant:
-            series.stagnant = "flat"
+        if text:
             # Live, a job that has converged may look like this.
             response = self.thresholds.weak_sign_response
-            self._suspect(state, "job.loss_stagnant", now, text, "flat", response=response)
-        elif not text and series.stagnant:
-            self._changes_again(state, series, now)
+            self._stagnant(state, series, "flat", text, "flat", response, now)
+        else:
+            self._not_stagnant(state, series, "flat", "the loss changes again", now)
 
     def _jump(self, state: JobState, series: _Series, loss: float, now: float) -> None:
         """Judge a loss that is far above its history."""
@@ -395,7 +471,13 @@ class LossRule:
         if loss - middle > max(self.policy.loss_spike_changes * changes, share * abs(middle)):
             series.above += 1
             last = min(self.policy.loss_diverged_reports, self.thresholds.diverged_reports_max)
-            diverged = series.above >= last
+            series.rises.append(loss - middle)
+            if series.above >= last and not series.has_diverged:
+                # A finished record cannot wait for the end of a spike.
+                series.has_diverged = not (self.thresholds.is_ongoing and _heals(series.rises))
+            diverged = series.has_diverged
+            if series.course.level.divergence and not diverged:
+                return
             text = f"the loss is {loss:.4g}, its usual value {middle:.4g}"
             self._suspect(
                 state,
@@ -407,7 +489,10 @@ class LossRule:
             )
         elif series.above:
             series.above = 0
-            self._retract(state, series, "job.loss_spike", now, "the loss is back")
+            series.rises.clear()
+            series.has_diverged = False
+            if not series.course.level.divergence:
+                self._retract(state, series, "job.loss_spike", now, "the loss is back")
 
     # --- replicas ---
 
@@ -521,6 +606,13 @@ def _is_filtered(
         return loss == 0 and (series.last or 0.0) > REAL_LOSS
     always = series.reported >= MISSING_STEPS and series.longest_gap == 0
     return payload.loss is UNSET and always and rank == series.reporter
+
+
+def _heals(rises: Collection[float]) -> bool:
+    """Return whether the newest losses of a spike are clearly lower than those before."""
+    values, size = list(rises), BLOCK_REPORTS // 2
+    ends = range(len(values), 0, -size)
+    return is_healing([_median(values[max(end - size, 0) : end]) for end in reversed(ends)])
 
 
 def _median(values: Collection[float]) -> float:

@@ -1,51 +1,133 @@
-"""Detect slow steps, and the rank or the data loader that causes them.
+"""Detect slow steps, and the ranks or the data loaders that cause them.
 
-A slow rank computes long and waits little; an affected one computes as usual and waits. One slow
-step is never evidence (healthy runs have steps of 3.4 times the median). Where another rank is slow
-each time, the hardware is not the cause.
+A slow rank computes long and waits little; an affected one computes as usual and waits. Ranks are
+compared with those that do the same work: the members of their group `dp`, if the job names its
+groups. One slow step is never evidence (healthy runs have steps of 3.4 times the median). Where
+other ranks are slow each time, the data is uneven, and more steps are needed to blame one.
 """
 
+import math
 from collections import deque
+from collections.abc import Collection, Hashable, Iterator, Sequence
 from dataclasses import dataclass, field
-from statistics import median
-from typing import TypeVar
+from statistics import median, median_low
+from typing import Generic, NamedTuple, TypeVar
 
+from detectors.core.job_pace import JobPace
 from detectors.core.rules.base import RuleContext
 from detectors.core.state import JobState
-from detectors.core.window import Median
 from outrider.config.detection import ReadingLimits
 from outrider.incidents import VoteDetails, confirmation
 from outrider.signals import NUMBER, Signal, StepPayload, Subject
 
-#: Steps looked at together, and in how many of them one rank must be the slow one.
+#: Steps looked at together, and in how many of them a rank must be slow.
 WINDOW, PERSISTENT = 6, 5
-#: Steps before a job has a usual step to compare with.
-BASE_STEPS = 20
-#: After so many slow steps the slow pace is the new usual one.
-ADOPT_STEPS = 200
+#: How much likelier than by chance a rank's slow steps must be, for each rank of the job.
+ODDS = 10_000
 #: A loader starves its rank only if it takes so many times as long as those of the others.
 DATA_TIMES = 5.0
 #: Noise of the time that a rank waits for the others.
 WAIT_SLACK_SECONDS = 0.02
+#: With slow ranks on more nodes than this, the cause is what they share.
+NODES_MAX = 4
+#: A stage is uneven if its ranks work so many times as long as those of the median stage.
+UNEVEN_RATIO = 1.25
+
+T = TypeVar("T", bound=Hashable)
 
 
-T = TypeVar("T", int, str)
+class Persistence(Generic[T]):
+    """Finds the ranks, or nodes, that are slow more often than chance explains.
+
+    Each has a cumulative sum (Page, 1954) of the log odds of "slow in five of six steps" against
+    the rate at which all of them become slow.
+    """
+
+    def __init__(self) -> None:
+        self.steps: deque[Collection[T]] = deque(maxlen=WINDOW)
+        #: Slow and other steps since its sum was last 0. The sum is made anew of them, because the
+        #: rate is hardly known at first.
+        self._counts: dict[T, tuple[int, int]] = {}
+        #: How often one became slow, and could have. The first values stand for a calm job.
+        self._onsets = 0.1
+        self._chances = 5.0
+        self.found: set[T] = set()
+
+    def add(self, slow: Collection[T], among: int) -> None:
+        """Add those that were slow in a step, of `among`."""
+        if self.steps:
+            before = self.steps[-1]
+            self._onsets += sum(one not in before for one in slow)
+            self._chances += max(among - len(before), 0)
+        self.steps.append(slow)
+        if not (slow or self._counts or self.found):
+            return
+        chance, often = min(self._onsets / self._chances, 0.8), PERSISTENT / WINDOW
+        up, down = math.log(often / chance), math.log((1 - often) / (1 - chance))
+        enough = math.log(ODDS * among)
+        counts = {}
+        self.found = {one for one in self.found if self.count(one) > WINDOW - PERSISTENT}
+        for one in {*self._counts, *slow}:
+            hits, misses = self._counts.get(one, (0, 0))
+            if one not in slow:
+                misses += 1
+            elif hits * up + misses * down < 2 * enough:  # so that it falls soon after a repair
+                hits += 1
+            if (total := hits * up + misses * down) > 0:
+                counts[one] = hits, misses
+            if total >= enough and len(self.steps) == WINDOW and self.count(one) >= PERSISTENT:
+                self.found.add(one)
+        self._counts = counts
+
+    def count(self, one: T) -> int:
+        """Return in how many of the last steps it was slow."""
+        return sum(one in step for step in self.steps)
+
+
+class _Finding(NamedTuple):
+    fault: str
+    subject: Subject
+    text: str
+    code: str
+    culprit: str
+    response: str = "page"
+
+    @property
+    def key(self) -> tuple[str, Subject]:
+        """What identifies its suspicion."""
+        subject = self.subject
+        if subject.rank is not None:
+            return self.fault, Subject(job=subject.job, rank=subject.rank)
+        part = self.code if self.code in ("uneven_stage", "many_ranks") else None
+        return self.fault, Subject(job=subject.job, node=subject.node, process=part)
 
 
 @dataclass(slots=True)
 class _Pace:
+    """The present step of one attempt, and what is known of those before it."""
+
     incarnation: str
+    whole: JobPace
+    #: What `whole` holds for: the submission, and the number of its ranks.
+    work: tuple[str, int]
     step: int = -1
     compute: dict[int, float] = field(default_factory=dict)
     wait: dict[int, float] = field(default_factory=dict)
     data: dict[int, float] = field(default_factory=dict)
     seconds: float = 0.0
-    slow: deque[int | None] = field(default_factory=lambda: deque(maxlen=WINDOW))
-    starved: deque[int | None] = field(default_factory=lambda: deque(maxlen=WINDOW))
-    base: Median = field(default_factory=lambda: Median(64))
-    streak: int = 0
-    streak_seconds: float = 0.0
-    suspected: dict[str, Subject] = field(default_factory=dict)
+    ranks: Persistence[int] = field(default_factory=Persistence)
+    nodes: Persistence[str] = field(default_factory=Persistence)
+    stages: Persistence[int] = field(default_factory=Persistence)
+    starved: Persistence[int] = field(default_factory=Persistence)
+    #: `step_s` of rank 0, and of the newest other rank.
+    first_seconds: float = 0.0
+    other_seconds: float = 0.0
+    #: Steps in which rank 0 did not wait between steps.
+    calm_steps: int = 0
+    #: Findings about ranks and about loaders, as of the last step that had enough reports.
+    of_ranks: list[_Finding] = field(default_factory=list)
+    of_loaders: list[_Finding] = field(default_factory=list)
+    suspected: set[tuple[str, Subject]] = field(default_factory=set)
 
 
 #: A rank that holds up its job: node, GPU, text. The GPU is None if the ranks of a node take turns.
@@ -65,7 +147,10 @@ class StragglerRule:
     def start_over(self, state: JobState) -> None:
         """Forget the pace of a job whose steps count from 0 again; its suspicions end as usual."""
         if (pace := self._paces.get(state.name)) is not None:
-            self._paces[state.name] = _Pace(pace.incarnation, suspected=pace.suspected)
+            whole = JobPace(self.policy)
+            self._paces[state.name] = _Pace(
+                pace.incarnation, whole, pace.work, suspected=pace.suspected
+            )
 
     def step(
         self, state: JobState, signal: Signal, payload: StepPayload, now: float
@@ -74,19 +159,18 @@ class StragglerRule:
         slow: tuple[SlowRank, ...] = ()
         pace = self._paces.get(state.name)
         if pace is None or pace.incarnation != state.incarnation:
-            pace = self._paces[state.name] = _Pace(state.incarnation)
+            pace = self._begin_attempt(state, pace)
         step = signal.value
         if step != pace.step:
             if not isinstance(step, NUMBER) or step < pace.step:
                 return slow
             slow = self._close(state, pace, now)
             pace.step = int(step)
-            pace.seconds = 0.0
-            if pace.compute or pace.wait or pace.data:
-                pace.compute, pace.wait, pace.data = {}, {}, {}
-        seconds = payload.step_s
-        if seconds is not None and seconds > pace.seconds:
-            pace.seconds = seconds
+        seconds = payload.pace_s or payload.step_s
+        if seconds is not None:
+            if payload.data_s and not payload.pace_s and self.thresholds.sees_jobs:
+                seconds += payload.data_s  # a log's step includes it
+            pace.seconds = max(pace.seconds, seconds)
         rank = signal.rank
         if rank is None:
             return slow
@@ -96,218 +180,213 @@ class StragglerRule:
             pace.wait[rank] = value
         if (value := payload.data_s) is not None:
             pace.data[rank] = value
+            if rank:
+                pace.other_seconds = payload.step_s or 0.0
+            else:
+                pace.first_seconds = payload.step_s or 0.0
         if len(pace.compute) == state.size and pace.compute:
             slow += self._close(state, pace, now)
-            pace.compute, pace.wait, pace.data, pace.seconds = {}, {}, {}, 0.0
         return slow
+
+    def _begin_attempt(self, state: JobState, before: _Pace | None) -> _Pace:
+        work = state.launch, state.size
+        goes_on = before is not None and before.work == work and self.thresholds.sees_jobs
+        whole = before.whole if before is not None and goes_on else JobPace(self.policy)
+        pace = self._paces[state.name] = _Pace(state.incarnation, whole, work)
+        return pace
 
     # --- one step is complete ---
 
     def _close(self, state: JobState, pace: _Pace, now: float) -> tuple[SlowRank, ...]:
-        slow: tuple[SlowRank, ...] = ()
-        if pace.step < 0 or (not pace.compute and not pace.wait and not pace.seconds):
-            return slow
-        if len(pace.compute) >= 3 or len(pace.wait) >= 3:
-            pace.slow.append(_slow_rank(pace.compute, pace.wait, pace.seconds, self.policy))
-            slow = self._rank(state, pace, now)
-        if len(pace.data) >= 3:
-            pace.starved.append(_starved_rank(pace.data, pace.seconds, self.policy))
-            self._loader(state, pace, now)
-        if pace.seconds:
-            self._series(state, pace, now)
-        return slow
-
-    def _rank(self, state: JobState, pace: _Pace, now: float) -> tuple[SlowRank, ...]:
-        rank = _persistent(pace.slow)
-        nodes = deque(
-            (state.slots[one][0] if one is not None else None for one in pace.slow), maxlen=WINDOW
-        )
-        node = _persistent(nodes)
-        if rank is None and node is None:
-            if (
-                len(pace.slow) == WINDOW
-                and "job.straggler" in pace.suspected
-                and pace.slow.count(None) >= PERSISTENT
-            ):
-                self._release(state, pace, "job.straggler", now, "all ranks are equally fast again")
+        if not (pace.compute or pace.wait or pace.data or pace.seconds):
             return ()
-        if rank is None or node is None:
-            # The node is always the slow one, by whichever of its ranks: what its ranks share is
-            # slow.
-            assert node is not None
-            text = (
-                f"a rank of {node} is the slow one in {nodes.count(node)} of {len(nodes)} steps, "
-                "not always the same"
-            )
-            self._suspect(
-                state,
-                pace,
-                "job.straggler",
-                Subject(job=state.name, node=node),
-                now,
-                text,
-                "node",
-                "node",
-            )
-            return ((node, None, text),)
-        excess = (
-            pace.compute.get(rank, 0.0) / max(median(pace.compute.values()), 1e-9)
-            if pace.compute
-            else 0.0
-        )
-        gpu = self.cluster.slot_of(state, rank)[1]
-        text = (
-            f"rank {rank} on {node} is the slow one in {pace.slow.count(rank)} of "
-            f"{len(pace.slow)} steps"
-        )
-        text += f", its own work takes {excess:.2f} times the median rank's" if excess else ""
-        mates = [one for one in state.node_ranks[node] if one != rank]
-        culprit = "gpu" if mates and (gpu is None or gpu >= 0) else "node"
-        subject = self.cluster.rank_subject(state, rank)
-        self._suspect(state, pace, "job.straggler", subject, now, text, "persistent", culprit)
-        return ((node, gpu, text),) if gpu is not None else ()
+        has_ranks = len(pace.compute) >= 3 or len(pace.wait) >= 3
+        if has_ranks:
+            pace.of_ranks = self._judge_ranks(state, pace)
+        if len(pace.data) >= 3:
+            pace.of_loaders = self._judge_loaders(state, pace)
+        findings = pace.of_ranks + pace.of_loaders
+        if pace.seconds:
+            findings += self._judge_whole(state, pace, findings)
+        if findings or pace.suspected:
+            self._vote(state, pace, findings, now)
+        pace.seconds = 0.0
+        if pace.compute or pace.wait or pace.data:
+            pace.compute, pace.wait, pace.data = {}, {}, {}
+        return tuple(self._slow_gpus(state, pace.of_ranks)) if has_ranks else ()
 
-    def _loader(self, state: JobState, pace: _Pace, now: float) -> None:
-        rank = _persistent(pace.starved)
-        if rank is not None:
-            node = state.slots[rank][0]
+    def _slow_gpus(self, state: JobState, findings: list[_Finding]) -> Iterator[SlowRank]:
+        for one in findings:
+            if one.subject.rank is not None:
+                node, gpu = self.cluster.slot_of(state, one.subject.rank)
+                if gpu is not None:
+                    yield node, gpu, one.text
+            elif one.subject.node is not None:
+                yield one.subject.node, None, one.text
+
+    def _judge_ranks(self, state: JobState, pace: _Pace) -> list[_Finding]:
+        """Compare each rank's own work with that of its equals, and the stages with each other."""
+        own = pace.compute
+        if len(own) < 3:
+            own = {rank: max(pace.seconds - value, 0.0) for rank, value in pace.wait.items()}
+        stages: Sequence[Collection[int]] = state.groups.get("dp") or (own,)
+        usual: dict[int, float] = {}
+        #: Slow rank -> the time of its equals.
+        slow: dict[int, float] = {}
+        for number, members in enumerate(stages):
+            if times := [own[rank] for rank in members if rank in own]:
+                usual[number] = middle = median_low(times)
+                if max(times) > (least := _least_slow(middle, self.policy)):
+                    slow |= {rank: middle for rank in members if own.get(rank, 0.0) > least}
+        if slow and len(pace.wait) >= 3:
+            # Who computes long and waits as long as the others was held up by what held up all.
+            most = 0.5 * median(pace.wait.values()) + WAIT_SLACK_SECONDS
+            slow = {rank: one for rank, one in slow.items() if pace.wait.get(rank, 0.0) <= most}
+        pace.ranks.add(slow, len(own))
+        pace.nodes.add({state.slots[rank][0] for rank in slow}, len(state.node_ranks))
+        findings = (
+            self._blame(state, pace, own, slow) if pace.ranks.found or pace.nodes.found else []
+        )
+        return findings + self._judge_stages(state, pace, usual) if len(usual) > 1 else findings
+
+    def _blame(
+        self, state: JobState, pace: _Pace, own: dict[int, float], slow: dict[int, float]
+    ) -> list[_Finding]:
+        """Return a finding for each slow rank, or for its node if several ranks there are slow."""
+        by_node: dict[str, list[int]] = {}
+        for rank in sorted(pace.ranks.found):
+            by_node.setdefault(state.slots[rank][0], []).append(rank)
+        if len(state.node_ranks) > 1:
+            known = {one.subject.node for one in pace.of_ranks if one.subject.rank is not None}
+            # A node's sum grows first if its other ranks are slow now and then.
+            by_node |= {
+                node: []
+                for node in pace.nodes.found - by_node.keys() - known
+                if all(pace.ranks.count(rank) < PERSISTENT for rank in state.node_ranks[node])
+            }
+        if len(by_node) > NODES_MAX:
             text = (
-                f"rank {rank} on {node} waits for its data in {pace.starved.count(rank)} of "
-                f"{len(pace.starved)} steps"
+                f"ranks of {len(by_node)} nodes are slower than the others in step after step: "
+                "they have more work, or share a cause"
             )
+            return [_Finding("job.straggler", Subject(job=state.name), text, "many_ranks", "none")]
+        findings = []
+        for node, ranks in sorted(by_node.items()):
+            if len(ranks) != 1:
+                text = f"ranks of {node} are slow in {pace.nodes.count(node)} of {WINDOW} steps"
+                subject = Subject(job=state.name, node=node)
+                findings.append(_Finding("job.straggler", subject, text, "node", "node"))
+                continue
+            [rank] = ranks
+            text = f"rank {rank} on {node} is slow in {pace.ranks.count(rank)} of {WINDOW} steps"
+            if slow.get(rank):
+                text += f", its own work takes {own[rank] / slow[rank]:.2f} times its equals'"
+                text += _cost(state, own[rank] - slow[rank], pace.seconds)
+            has_gpu = len(state.node_ranks[node]) > 1 and state.slots[rank][1] >= 0
             subject = self.cluster.rank_subject(state, rank)
-            self._suspect(
-                state, pace, "job.dataloader_stall", subject, now, text, "starved", "data"
+            culprit = "gpu" if has_gpu else "node"
+            findings.append(_Finding("job.straggler", subject, text, "persistent", culprit))
+        return findings
+
+    def _judge_stages(
+        self, state: JobState, pace: _Pace, usual: dict[int, float]
+    ) -> list[_Finding]:
+        """Return the finding about stages whose ranks all work longer than the others."""
+        middle = median_low(usual.values())
+        least = max(UNEVEN_RATIO * middle, middle + self.policy.straggler_seconds_min)
+        pace.stages.add({stage for stage, one in usual.items() if one > least}, len(usual))
+        if not pace.stages.found:
+            return []
+        stage = max(sorted(pace.stages.found), key=lambda one: usual.get(one, 0.0))
+        longest = usual.get(stage, middle)
+        text = (
+            f"the layout is uneven: the stage of rank {min(state.groups['dp'][stage])} works "
+            f"{longest:.2f} s in a step, the median stage {middle:.2f} s"
+        ) + _cost(state, longest - middle, pace.seconds)
+        subject = Subject(job=state.name)
+        return [_Finding("job.straggler", subject, text, "uneven_stage", "app", "watch")]
+
+    def _judge_loaders(self, state: JobState, pace: _Pace) -> list[_Finding]:
+        """Return a finding for each of the few ranks that wait for their data."""
+        least = max(
+            self.policy.data_wait_ratio * pace.seconds or math.inf,
+            DATA_TIMES * max(median(pace.data.values()), 1e-6),
+        )
+        starved = {rank for rank, seconds in pace.data.items() if seconds >= least}
+        if 0 not in starved:
+            pace.calm_steps += 0 in pace.data
+        elif pace.calm_steps < WINDOW and self._is_between_steps(pace):
+            # An older SDK counts all time between steps, where rank 0 waits to print its loss.
+            starved.remove(0)
+        pace.starved.add(starved, len(pace.data))
+        return [
+            _Finding(
+                "job.dataloader_stall",
+                self.cluster.rank_subject(state, rank),
+                f"rank {rank} on {state.slots[rank][0]} waits for its data in "
+                f"{pace.starved.count(rank)} of {WINDOW} steps",
+                "starved",
+                "data",
             )
-        elif "job.dataloader_stall" in pace.suspected and pace.starved.count(None) >= PERSISTENT:
-            self._release(state, pace, "job.dataloader_stall", now, "data comes in time again")
+            for rank in sorted(pace.starved.found)[:NODES_MAX]
+        ]
 
-    def _series(self, state: JobState, pace: _Pace, now: float) -> None:
-        usual = pace.base.value
-        ratio = self.policy.slow_step_ratio
-        if usual is None or len(pace.base) < BASE_STEPS or pace.seconds <= ratio * usual:
-            pace.streak, pace.streak_seconds = 0, 0.0
-            pace.base.add(pace.seconds)
-            if "series" in pace.suspected:
-                self._release(state, pace, "series", now, "the usual pace again")
-            return
-        pace.streak += 1
-        pace.streak_seconds += pace.seconds
-        if pace.streak >= ADOPT_STEPS:
-            pace.base.clear()
-            pace.streak, pace.streak_seconds = 0, 0.0
-        takes_turns = len({rank for rank in pace.slow if rank is not None}) > 2
-        if (
-            pace.streak >= self.policy.slow_steps
-            and pace.streak_seconds >= self.policy.slow_steps_seconds_min
-            and not takes_turns
-            and "job.straggler" not in pace.suspected
-        ):
-            text = (
-                f"{pace.streak} steps in a row take more than {ratio} times the usual {usual:.2f} s"
-            )
-            subject = Subject(job=state.name)
-            pace.suspected["series"] = subject
-            response = self.thresholds.slow_steps_response
-            self._vote(state, subject, "job.straggler", now, text, "slow_series", "none", response)
-
-    def _suspect(
-        self,
-        state: JobState,
-        pace: _Pace,
-        fault: str,
-        subject: Subject,
-        now: float,
-        text: str,
-        code: str,
-        culprit: str,
-    ) -> None:
-        old = pace.suspected.get(fault)
-        if old is not None and _key(old) != _key(subject):
-            self._release(state, pace, fault, now, text)
-        if "series" in pace.suspected and fault == "job.straggler":
-            self._release(state, pace, "series", now, text)
-        pace.suspected[fault] = subject
-        self._vote(state, subject, fault, now, text, code, culprit)
-
-    def _vote(
-        self,
-        state: JobState,
-        subject: Subject,
-        fault: str,
-        now: float,
-        text: str,
-        code: str,
-        culprit: str,
-        response: str = "page",
-    ) -> None:
-        piece = confirmation(now, "step", subject, text)
-        known = self.suspicions.find(fault, _key(subject), state.incarnation)
-        self.suspicions.suspect(
-            fault,
-            subject,
-            key_subject=_key(subject),
-            now=now,
-            incarnation=state.incarnation,
-            reason=text,
-            reason_code=code,
-            evidence=() if known is not None and known.reason_code == code else (piece,),
-            response=response,
-            culprit=culprit,
-            details=VoteDetails(attempt=state.attempt),
+    def _is_between_steps(self, pace: _Pace) -> bool:
+        """Return whether rank 0 spent its data time while the others were in their step."""
+        return (
+            self.thresholds.sees_jobs and pace.first_seconds + pace.data[0] / 2 < pace.other_seconds
         )
 
-    def _release(self, state: JobState, pace: _Pace, fault: str, now: float, reason: str) -> None:
-        subject = pace.suspected.pop(fault)
-        name = "job.straggler" if fault == "series" else fault
-        self.suspicions.retract_subject(name, _key(subject), now, reason, pace.incarnation)
+    def _judge_whole(self, state: JobState, pace: _Pace, others: list[_Finding]) -> list[_Finding]:
+        """Return the finding about a slow job, unless its ranks explain that."""
+        found = pace.whole.add(pace.seconds, median(pace.data.values()) if pace.data else 0.0)
+        if found is None or any(one.response == "page" for one in others):
+            return []
+        subject = Subject(job=state.name)
+        response = self.thresholds.slow_steps_response if found.is_urgent else "watch"
+        if found.lacks_data:
+            return [
+                _Finding("job.dataloader_stall", subject, found.text, found.code, "data", response)
+            ]
+        slowest = {min(step) for step in pace.ranks.steps if step}
+        if found.code == "slow_series" and len(slowest) > 2:
+            return []  # the ranks take turns: some batches are larger
+        return [_Finding("job.straggler", subject, found.text, found.code, "none", response)]
+
+    def _vote(self, state: JobState, pace: _Pace, findings: list[_Finding], now: float) -> None:
+        """Suspect what was found, and retract the rest."""
+        keys = {one.key for one in findings}
+        for fault, key in sorted(pace.suspected - keys, key=str):
+            reason = next(
+                (one.text for one in findings if one.fault == fault), "the usual pace again"
+            )
+            self.suspicions.retract_subject(fault, key, now, reason, pace.incarnation)
+        pace.suspected = keys
+        for one in findings:
+            known = self.suspicions.find(*one.key, state.incarnation)
+            is_known = known is not None and known.reason_code == one.code
+            self.suspicions.suspect(
+                one.fault,
+                one.subject,
+                key_subject=one.key[1],
+                now=now,
+                incarnation=state.incarnation,
+                reason=one.text,
+                reason_code=one.code,
+                evidence=() if is_known else (confirmation(now, "step", one.subject, one.text),),
+                response=one.response,
+                culprit=one.culprit,
+                details=VoteDetails(attempt=state.attempt),
+            )
 
 
-def _key(subject: Subject) -> Subject:
-    if subject.rank is not None:
-        return Subject(job=subject.job, rank=subject.rank)
-    return Subject(job=subject.job, node=subject.node)
+def _least_slow(usual: float, limits: ReadingLimits) -> float:
+    """Return the time of own work above which a rank is slow."""
+    return max(limits.straggler_ratio * usual, usual + limits.straggler_seconds_min)
 
 
-def _persistent(slow: deque[T | None]) -> T | None:
-    """Return the rank (or node) that was slow in almost every step of the window."""
-    if len(slow) < WINDOW:
-        return None
-    return next((one for one in slow if one is not None and slow.count(one) >= PERSISTENT), None)
-
-
-def _slow_rank(
-    compute: dict[int, float], wait: dict[int, float], seconds: float, limits: ReadingLimits
-) -> int | None:
-    """Return the rank whose own work is clearly slower than that of all others."""
-    own = (
-        compute
-        if len(compute) >= 3
-        else {rank: max(seconds - value, 0.0) for rank, value in wait.items()}
-    )
-    middle = median(own.values())
-    rank = max(own, key=lambda one: (own[one], -one))
-    excess = own[rank] - middle
-    if excess < limits.straggler_seconds_min or own[rank] < limits.straggler_ratio * middle:
-        return None
-    # Who computes long and waits as long as the others was held up by something that held up all.
-    if (
-        rank in wait
-        and len(wait) >= 3
-        and wait[rank] > 0.5 * median(wait.values()) + WAIT_SLACK_SECONDS
-    ):
-        return None
-    return rank
-
-
-def _starved_rank(data: dict[int, float], seconds: float, limits: ReadingLimits) -> int | None:
-    """Return the rank whose data loader is clearly slower than all others."""
-    rank = max(data, key=lambda one: (data[one], -one))
-    middle = median(data.values())
-    if (
-        seconds
-        and data[rank] >= limits.data_wait_ratio * seconds
-        and data[rank] >= DATA_TIMES * max(middle, 1e-6)
-    ):
-        return rank
-    return None
+def _cost(state: JobState, lost: float, seconds: float) -> str:
+    """Return in words what it costs if all ranks wait `lost` in each step of `seconds`."""
+    if not seconds:
+        return ""
+    return f"; that costs about {min(lost / seconds, 1.0) * 24 * state.size:.0f} GPU-hours a day"

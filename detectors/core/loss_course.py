@@ -1,0 +1,145 @@
+"""The course of a loss over a whole run: whether it still falls, and whether it has stayed higher.
+
+Both use windows that grow with the run, in constant memory. Steps are those of the run, so that a
+job that resumes continues its course.
+"""
+
+import math
+from collections import deque
+from collections.abc import Sequence
+from dataclasses import dataclass
+from statistics import median
+from typing import Final
+
+#: The trend is judged this many times while the number of steps doubles, from `TREND_STEPS` on.
+SPANS_PER_DOUBLING: Final = 4
+#: Before, a learning rate is still warming up.
+TREND_STEPS: Final = 1024
+#: A healthy loss falls by more than this share while the number of steps grows fourfold. Those of
+#: four public language models fall by 9 % or more at their end.
+FALL_MIN: Final = 0.06
+#: Judgements in a row that make a loss stagnant: a whole doubling of the steps.
+STAGNANT_CHECKS: Final = SPANS_PER_DOUBLING + 1
+#: Losses that the earlier and the later window must have.
+EARLY_REPORTS, LATE_REPORTS = 6, 12
+
+#: Losses whose median is a level.
+BLOCK_REPORTS: Final = 8
+#: A loss this far above its best level for so many blocks has diverged, unless it is healing.
+#: Healthy public runs stay 1.3 times as high for a while after a change of their schedule.
+FAR_RISE, FAR_BLOCKS = 0.35, 5
+#: A smaller rise counts once it has lasted for as many steps as the run needed to get that low.
+LASTING_RISE, LASTING_BLOCKS = 0.08, 6
+#: A rise must exceed the usual change between two losses so many times, and this share of the first
+#: level: near 0, every change is a large share of a loss.
+RISE_CHANGES, RISE_OF_FIRST = 1.5, 0.01
+#: A rise is healing if no more than this share of its recent height is left.
+HEALING_SHARE: Final = 0.75
+
+
+class Trend:
+    """Compares the newest half of a run with the time when it had a quarter of those steps."""
+
+    def __init__(self) -> None:
+        #: Number of a span of steps -> sum and count of its losses.
+        self._spans: dict[int, tuple[float, int]] = {}
+        self._span = 0
+        self._span_end = 0.0
+        self._sum = 0.0
+        self._count = 0
+        self._checks = 0
+        #: In words, while the loss is stagnant; else empty.
+        self.stagnation = ""
+
+    def add(self, step: int, loss: float) -> bool:
+        """Add a loss; return whether the trend was judged."""
+        is_due = step >= self._span_end
+        if is_due:
+            self._spans[self._span] = self._sum, self._count
+            self._span = int(SPANS_PER_DOUBLING * math.log2(max(step, 1)))
+            self._span_end = 2 ** ((self._span + 1) / SPANS_PER_DOUBLING)
+            self._sum, self._count = 0.0, 0
+            oldest = self._span - 3 * SPANS_PER_DOUBLING
+            self._spans = {span: one for span, one in self._spans.items() if span >= oldest}
+            if step >= TREND_STEPS:
+                self._judge(step)
+        self._sum += loss
+        self._count += 1
+        return is_due
+
+    def _judge(self, step: int) -> None:
+        early, late = self._mean(3, EARLY_REPORTS), self._mean(1, LATE_REPORTS)
+        # A loss that rises is another fault, and one that is not positive has no scale.
+        is_flat = early > 0 and abs(1 - late / early) < FALL_MIN
+        self._checks = self._checks + 1 if is_flat else 0
+        self.stagnation = ""
+        if self._checks >= STAGNANT_CHECKS:
+            self.stagnation = (
+                f"the loss has stopped falling: {early:.4g} in steps {step // 8} to {step // 4}, "
+                f"{late:.4g} since step {step // 2}"
+            )
+
+    def _mean(self, doublings: int, reports: int) -> float:
+        """Return the mean of the doubling that began so many ago; NaN with too few losses."""
+        first = self._span - doublings * SPANS_PER_DOUBLING
+        spans = [self._spans.get(first + one, (0.0, 0)) for one in range(SPANS_PER_DOUBLING)]
+        count = sum(count for _, count in spans)
+        return sum(total for total, _ in spans) / count if count >= reports else math.nan
+
+
+@dataclass(frozen=True, slots=True)
+class _Block:
+    step: int
+    level: float
+
+
+class BestLevel:
+    """Remembers the lowest level of a loss, and notices that it stays above it."""
+
+    def __init__(self) -> None:
+        self._losses: list[float] = []
+        self._first: float | None = None
+        self.best = _Block(-1, math.inf)
+        #: By how much the newest levels in a row are higher, and since which step they are.
+        self._higher: deque[float] = deque(maxlen=LASTING_BLOCKS)
+        self._higher_since = 0
+        #: In words, from when the loss has diverged until it is back; else empty.
+        self.divergence = ""
+
+    def add(self, step: int, loss: float, changes: Sequence[float]) -> bool:
+        """Add a loss; return whether its level was judged. `changes`: between recent losses."""
+        self._losses.append(loss)
+        if len(self._losses) < BLOCK_REPORTS:
+            return False
+        level = median(self._losses)
+        self._losses.clear()
+        self._first = level if self._first is None else self._first
+        rise, best = level - self.best.level, self.best.level
+        if rise < 0:
+            self.best = _Block(step, level)
+        is_higher = (
+            best > 0
+            and rise > max(LASTING_RISE * best, RISE_OF_FIRST * self._first)
+            and rise > RISE_CHANGES * median(changes or (0.0,))
+        )
+        if not is_higher:
+            self._higher.clear()
+            self.divergence = ""
+            return True
+        if not self._higher:
+            self._higher_since = step
+        self._higher.append(rise)
+        rises = list(self._higher)
+        is_far = len(rises) >= FAR_BLOCKS and min(rises[-FAR_BLOCKS:]) > FAR_RISE * best
+        lasts = len(rises) >= LASTING_BLOCKS and step - self._higher_since >= self.best.step
+        if self.divergence or ((is_far or lasts) and not is_healing(rises)):
+            self.divergence = (
+                f"the loss is {level:.4g}, and has been above its best level of {best:.4g} "
+                f"(step {self.best.step}) since step {self._higher_since}"
+            )
+        return True
+
+
+def is_healing(rises: Sequence[float]) -> bool:
+    """Return whether the newest of some heights above the usual level is clearly the lower."""
+    return rises[-1] <= HEALING_SHARE * max(rises)

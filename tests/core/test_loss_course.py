@@ -1,0 +1,81 @@
+"""A loss that stops falling, stays higher or heals, and a gradient norm of 0."""
+
+import math
+import random
+from collections.abc import Callable
+
+from core_cluster import small_fleet
+
+from detectors.core.engine import Engine
+from outrider.config.policy import Policy
+from outrider.incidents import Vote
+from outrider.signals import Signal
+
+
+class Run:
+    def __init__(self) -> None:
+        self.engine = Engine(small_fleet(), Policy(), "w1", ("w1",))
+        self.rng = random.Random(1)
+        self.step, self.attempt = 0, 1
+
+    def train(
+        self, steps: int, loss: Callable[[int], float], every: int = 1, **figures
+    ) -> list[tuple]:
+        """Return the votes of more steps, whose losses have 1 % of noise."""
+        votes = []
+        for step in range(self.step, self.step + steps, every):
+            data = {"loss": loss(step) * self.rng.gauss(1, 0.01), "attempt": self.attempt} | figures
+            signal = Signal(t=step, kind="step", job="j1", value=step, data=data)
+            votes += [one for one in self.engine.observe(signal, step) if isinstance(one, Vote)]
+        self.step += steps
+        return [(one.fault, one.response if one.verdict == "faulty" else "clear") for one in votes]
+
+
+def healthy(step: int) -> float:
+    return 1.7 + 30 * (step + 20) ** -0.4
+
+
+def test_a_loss_that_keeps_falling_raises_nothing() -> None:
+    assert Run().train(50_000, healthy, every=50) == []
+
+
+def test_a_noisy_loss_that_has_stopped_falling_is_shown_until_it_falls() -> None:
+    run = Run()
+    assert run.train(5_000, lambda step: healthy(min(step, 100)), every=10) == [
+        ("job.loss_stagnant", "watch")
+    ]
+    assert run.train(5_000, healthy, every=10) == [("job.loss_stagnant", "clear")]
+
+
+def test_a_gradient_norm_of_zero_pages_within_twenty_steps() -> None:
+    run = Run()
+    run.train(30, healthy, grad_norm=1.0)
+    assert run.train(20, healthy, grad_norm=0.0) == [("job.loss_stagnant", "page")]
+    assert run.train(1, healthy, grad_norm=1.0) == [("job.loss_stagnant", "clear")]
+
+
+def test_a_gradient_norm_that_is_never_computed_is_no_evidence() -> None:
+    assert Run().train(50, healthy, grad_norm=0.0) == []
+
+
+def test_a_slow_doubling_pages_also_across_a_restart() -> None:
+    run = Run()
+    run.train(300, lambda _: 3.0)
+    assert run.train(100, lambda step: 3.0 + (step - 300) * 0.006) == []
+    run.attempt = 2
+    assert run.train(150, lambda step: 3.0 + (step - 300) * 0.006) == [("job.loss_spike", "page")]
+
+
+def test_a_spike_that_heals_wakes_nobody() -> None:
+    run = Run()
+    run.train(300, lambda _: 3.0)
+    votes = run.train(300, lambda step: 3.0 + 4 * math.exp((300 - step) / 40))
+    assert {response for _, response in votes} == {"watch", "clear"}
+
+
+def test_a_spike_that_stays_ends_only_when_the_loss_is_back() -> None:
+    run = Run()
+    run.train(300, lambda _: 3.0)
+    votes = run.train(500, lambda _: 4.8)
+    assert votes == [("job.loss_spike", "watch"), ("job.loss_spike", "page")]
+    assert run.train(20, lambda _: 3.0) == [("job.loss_spike", "clear")]
