@@ -311,7 +311,10 @@ async def spread(items: Sequence[_Item], seconds: float, work: Callable[[_Item],
     for index in range(slices):
         for item in items[index::slices]:
             work(item)
-        await asyncio.sleep(max(0.0, began + (index + 1) * seconds / slices - time.monotonic()))
+        # Late slices follow at once: on a busy machine, each turn of the loop may take seconds.
+        if (left := began + (index + 1) * seconds / slices - time.monotonic()) > 0:
+            await asyncio.sleep(left)
+    await asyncio.sleep(0)
 
 
 def _send_heartbeats(
