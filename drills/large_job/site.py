@@ -217,6 +217,7 @@ class LargeSite:
         heartbeats.start()
         self._stack.callback(heartbeats.join)
         self._stack.callback(heartbeats.kill)
+        await processes.until(self._hears_all, "no heartbeats arrived", 120.0)
         connections = [one for node in self.nodes for one in node.agent_connections]
         for connection in (*connections, *(node.launcher for node in self.nodes)):
             self._stack.callback(connection.close)
@@ -230,6 +231,10 @@ class LargeSite:
             (COUNTERS_SECONDS, EmulatedNode.repeat_counters),
         ):
             self._stack.callback(asyncio.create_task(self._repeat(seconds, work)).cancel)
+
+    async def _hears_all(self) -> bool:
+        heard = [one.heartbeats for one in await self.statuses()]
+        return min(heard, default=0) >= len(self.nodes)
 
     async def _repeat(self, seconds: float, work: Callable[[EmulatedNode], None]) -> None:
         while True:
