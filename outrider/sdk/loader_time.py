@@ -24,6 +24,8 @@ class _Thread(threading.local):
 
 
 _thread = _Thread()
+#: When the newest fetch of any thread ended; most steps need to know no more.
+last_end_ns = 0
 
 
 def install() -> None:
@@ -55,9 +57,11 @@ def _wrap(kind: Any) -> None:
 
     @functools.wraps(plain)
     def fetch(iterator: Any) -> Any:
+        global last_end_ns  # noqa: PLW0603 - the method belongs to the whole process
         begin = time.monotonic_ns()
         batch = plain(iterator)
-        _thread.fetches.append((begin, time.monotonic_ns()))
+        end = last_end_ns = time.monotonic_ns()
+        _thread.fetches.append((begin, end))
         return batch
 
     kind.__next__ = fetch

@@ -193,7 +193,8 @@ class Progress:
         now = time.monotonic_ns()
         previous = self._previous_end_ns
         fetches = []
-        if previous and math.isnan(figures[_DATA_SECONDS]) and not nans >> _DATA_SECONDS & 1:
+        has_fetched = 0 < previous < loader_time.last_end_ns
+        if has_fetched and math.isnan(figures[_DATA_SECONDS]) and not nans >> _DATA_SECONDS & 1:
             fetches = loader_time.fetches_since(previous)
         if self._device is not None and ended is not None:
             self._device.add(
