@@ -6,6 +6,7 @@ evidence, what was done, and what to do next.
 
 import fnmatch
 import re
+import shlex
 from dataclasses import dataclass, field
 from typing import Final
 from urllib.parse import quote
@@ -94,20 +95,20 @@ def incident_page(
     job = f"Job {names['job']}, " if names["job"] and not incident.subject.job else ""
     title = f"{'Over: ' if over else ''}{summary} {job}{subject} [{fault}, {incident.state}]"
     parts = [
-        *map(full_text, stands),
-        *_refused_restarts(incident),
-        f"What happened: {incident.explanation or 'no explanation recorded'}",
-        f"Culprit: {incident.culprit} ({subject}). Response: {incident.response}.",
+        *(_one_line(full_text(one)) for one in stands),
+        *map(_one_line, _refused_restarts(incident)),
+        _one_line(f"What happened: {incident.explanation or 'no explanation recorded'}"),
+        _one_line(f"Culprit: {incident.culprit} ({subject}). Response: {incident.response}."),
         _evidence(incident),
         _votes(incident),
         _actions(incident),
-        _next_steps(incident, names),
+        _one_line(_next_steps(incident, names)),
         _warnings(incident),
         "" if settings.runbook_link else f"Runbook: `outrider explain {fault}`",
     ]
     known = {"site": site, "incident": incident.incident, "fault": fault, **names}
     return Page(
-        title=redactor.text(" ".join([*map(headline, stands), title])),
+        title=redactor.text(_one_line(" ".join([*map(headline, stands), title]))),
         severity=_severity(incident),
         over=over,
         body=redactor.text("\n".join(part for part in parts if part)),
@@ -232,7 +233,7 @@ def _evidence(incident: IncidentView) -> str:
     lines = [f"  {one.kind}: {one.text}" for one in pieces[:EVIDENCE_MAX]]
     if len(pieces) > EVIDENCE_MAX:
         lines.append(f"  .. and {len(pieces) - EVIDENCE_MAX} more")
-    return "\n".join(["Evidence:", *lines]) if lines else ""
+    return "\n".join(["Evidence:", *map(_one_line, lines)]) if lines else ""
 
 
 def _votes(incident: IncidentView) -> str:
@@ -261,7 +262,7 @@ def _actions(incident: IncidentView) -> str:
         else:
             outcome = _outcome(deliveries.get(line.decision_id, []))
             lines.append(f"  {text}: {outcome}")
-    return "\n".join(["Actions:", *lines]) if lines else "Actions: none yet."
+    return "\n".join(["Actions:", *map(_one_line, lines)]) if lines else "Actions: none yet."
 
 
 def _outcome(deliveries: list[DeliveryView]) -> str:
@@ -277,7 +278,7 @@ def _outcome(deliveries: list[DeliveryView]) -> str:
 
 def _next_steps(incident: IncidentView, names: dict[str, str]) -> str:
     step = NEXT_STEPS.get(incident.repair, NEXT_STEPS["investigate"]).format(
-        node=names["node"] or "the node",
+        node=shlex.quote(names["node"]) if names["node"] else "the node",
         job=names["job"] or "the job",
         subject=subject_text(incident.subject),
     )
@@ -307,4 +308,9 @@ def _warnings(incident: IncidentView) -> str:
         )
     if incident.details.approval:
         lines.append(f"Approval: {incident.details.approval}.")
-    return "\n".join(lines)
+    return "\n".join(map(_one_line, lines))
+
+
+def _one_line(text: str) -> str:
+    """Return a line without breaks and control characters: users choose the names in it."""
+    return "".join(one if one.isprintable() else " " for one in text)

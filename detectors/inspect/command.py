@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import Final
 
 import click
+import msgspec
 
 from detectors.core.rules.gpu_xid_cases import PRECEDENCE
 from detectors.inspect.context import Context, load_context
@@ -36,6 +37,7 @@ from outrider.catalogue import RESPONSES
 from outrider.cli.options import config_option
 from outrider.cli.warnings import warn
 from outrider.errors import InputError, OutriderError
+from outrider.host_names import HostNames
 from outrider.signals import Subject
 
 #: An input that is smaller and has fewer files is read before anyone could read a progress bar.
@@ -122,7 +124,7 @@ def _inspect(
         by_kind, broken = _analyze_all(groups, context, guessed=kind is None)
     is_cut_off = any(source.is_cut_off for source in opened)
     is_complete = is_complete and not broken and not is_cut_off
-    found = _joined(by_kind)
+    found = _joined(_with_one_name_each(by_kind))
     sources_read = [source for sources in groups.values() for source in sources]
     unread = unread_finding([source.unread for source in sources_read], found)
     is_judged = bool(found or broken)
@@ -153,6 +155,24 @@ def _inspect(
     is_doubtful = not is_judged and any(one.response == "watch" for one in found)  # a guess
     is_incomplete = is_doubtful or not is_complete
     return 2 if broken or (is_incomplete and not status) else status
+
+
+def _with_one_name_each(by_kind: dict[str, list[Finding]]) -> dict[str, list[Finding]]:
+    """Give a node one name, where one input has it with a domain or in another case."""
+    names = {one.subject.node for found in by_kind.values() for one in found}
+    longest = HostNames()
+    spellings: dict[str, list[str]] = {}
+    for name in sorted(filter(None, names), key=lambda one: (-len(one), one)):
+        host = longest.find(name) or name
+        longest.add(host)
+        spellings.setdefault(host, []).append(name)
+    same = {name: found[-1] for found in spellings.values() for name in found}
+
+    def renamed(one: Finding) -> Finding:
+        node = same.get(one.subject.node or "", one.subject.node)
+        return replace(one, subject=msgspec.structs.replace(one.subject, node=node))
+
+    return {kind: [renamed(one) for one in found] for kind, found in by_kind.items()}
 
 
 def _not_understood(groups: dict[str, list[Source]], *, guessed: bool) -> list[Source]:

@@ -16,6 +16,7 @@ from outrider.config.detection import ReadingLimits
 from outrider.errors import InputError
 from outrider.signals import Subject
 from outrider.unknown_keys import Note, Shape, UnknownKeys, quiet, unknown_keys
+from outrider.user_text import read_text
 from outrider.wire import JsonObject
 
 _PCI: Final = re.compile(
@@ -293,11 +294,9 @@ def load_context(path: Path | None, note: Note = quiet) -> Context:
     """
     if path is None:
         return Context()
+    text = read_text(path)
     try:
-        text = path.read_text(encoding="utf-8")
         raw = json.loads(text)
-    except OSError as error:
-        raise InputError(f"cannot be read: {error.strerror}", file=str(path)) from None
     except (ValueError, RecursionError) as error:
         raise InputError(f"is not JSON: {error}", file=str(path)) from None
     if not isinstance(raw, dict):

@@ -205,15 +205,13 @@ def check_readable(source: Source, kind: str | None) -> None:
     """Refuse a file that cannot be text of any kind.
 
     Raises:
-        InputError: the file is empty, binary, or text in another encoding than UTF-8 or ASCII.
+        InputError: the file is empty, binary, or text in an encoding that cannot be told.
     """
     head = source.head
     if not head.strip():
         raise InputError("is empty", file=source.name)
     if head[257:262] == b"ustar" or head[:4] == b"PK\x03\x04":
         raise InputError("is an archive: unpack it and name the folder", file=source.name)
-    if head[:2] in (b"\xff\xfe", b"\xfe\xff"):
-        raise InputError("is UTF-16 text: convert it to UTF-8 first", file=source.name)
     if head[:1] == b"\x80" and kind in (None, "dump"):
         return  # a pickle
     head = re.sub(rb"\0{16,}", b"", head) or head  # a crash leaves a run of NUL bytes in a log

@@ -28,8 +28,8 @@ from outrider.parsers.kernel_log import (
 from outrider.parsers.kernel_log_prefix import is_unread_report, split_record, split_wrapped
 from outrider.signals import Signal, Subject
 
-#: Machines in one pile of logs; the lines of further ones are counted as of an unnamed machine.
-MACHINES_MAX: Final = 5000
+#: Machines in one pile of logs; further ones are left out, with a warning.
+MACHINES_MAX: Final = 100_000
 #: Lines kept of one kind of event of one machine, and of one code of one device: a flood of the
 #: same line adds nothing but a count.
 _KEPT: Final = 2000
@@ -129,8 +129,11 @@ def analyze(sources: Sequence[Source], context: Context) -> list[Finding]:
                 # A line without a name belongs to the machine that the lines before it name.
                 host = signal.node or host
                 name = host or context.node
-                key = name if name in machines or len(machines) < MACHINES_MAX else None
-                machine = machines.setdefault(key, _Machine(is_report=is_report, times=times))
+                if (machine := machines.get(name)) is None:
+                    if len(machines) == MACHINES_MAX:
+                        source.note_gap(f"has more than {MACHINES_MAX} machines: split it")
+                        continue
+                    machine = machines[name] = _Machine(is_report=is_report, times=times)
                 if kept < _KEPT_IN_ALL * 2:
                     line = EvidenceLine(line=at, text=raw.strip(), file=source.file)
                     kept += machine.add(signal, line, late=kept >= _KEPT_IN_ALL)

@@ -1,6 +1,7 @@
 """Inputs of `inspect`: a file or standard input, packed or not, read in bounded memory."""
 
 import bz2
+import codecs
 import gzip
 import io
 import lzma
@@ -19,6 +20,7 @@ from outrider.errors import InputError
 from outrider.parsers.prefixes import last_message
 from outrider.parsers.wrappers import Unwrapper, visible
 from outrider.unknown_keys import Note, quiet
+from outrider.user_text import encoding_of
 
 _CHUNK_BYTES: Final = 1 << 16
 _ZSTD: Final = b"\x28\xb5\x2f\xfd"
@@ -210,6 +212,14 @@ class Source:
         #: Why a packed file ends within its head; None: it does not.
         self.early_damage = stream.damage if isinstance(stream, Unpacked) else None
         self.is_longer_than_head = len(self.head) == head_bytes
+        self._raw_head = self.head
+        self._encoding = None if self.head[:1] == b"\x80" else encoding_of(self.head)
+        self._ends_lines_with_cr = False
+        self.head = self._recoder()(self.head)
+        # A progress bar begins with a carriage return, or has newlines too.
+        if b"\n" not in self.head and self.head.count(b"\r") > 1 and self.head[:1] not in b"\r\x80":
+            self._ends_lines_with_cr = True
+            self.head = self.head.replace(b"\r", b"\n")
         if self._again:
             stream.close()
         else:
@@ -245,7 +255,19 @@ class Source:
         assert self._stream is not None, "a stream is read once"
         stream = self._stream
         self._stream = None
-        return stream, self.head
+        return stream, self._raw_head
+
+    def _recoder(self) -> Callable[[bytes], bytes]:
+        """Return a function that turns the content, piece by piece, into lines of UTF-8."""
+        decoder = None
+        if self._encoding not in (None, "utf-8-sig"):
+            decoder = codecs.getincrementaldecoder(str(self._encoding))("replace")
+
+        def recode(piece: bytes) -> bytes:
+            piece = decoder.decode(piece).encode(errors="replace") if decoder else piece
+            return piece.replace(b"\r", b"\n") if self._ends_lines_with_cr else piece
+
+        return recode
 
     @property
     def can_read_again(self) -> bool:
@@ -299,8 +321,10 @@ class Source:
         with _InputErrors(self.name), stream:
             rest = bytearray()
             limit = LINE_BYTES_MAX
-            while chunk := first or stream.read(CHUNK_BYTES):
+            recode = self._recoder()
+            while raw := first or stream.read(CHUNK_BYTES):
                 first = b""
+                chunk = recode(raw)
                 if end := chunk.rfind(b"\n") + 1:
                     yield bytes(rest) + chunk[:end]
                     rest.clear()
@@ -352,7 +376,7 @@ class Source:
                 raise EOFError(stream.damage)
         if len(content) > limit_bytes:
             raise InputError(f"is larger than {limit_bytes >> 20} MiB", file=self.name)
-        return content
+        return self._recoder()(content)
 
 
 class _Counted(io.RawIOBase):

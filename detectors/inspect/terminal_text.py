@@ -1,6 +1,7 @@
 """The text that `outrider inspect` prints: what broke, where and how certain, why, what to do."""
 
 import re
+import shlex
 from typing import Final
 
 import click
@@ -143,7 +144,7 @@ def _print_next_steps(one: Finding, done: str = "") -> None:
 
 def _with_names(step: str, subject: Subject) -> str:
     """Replace NODE, GPU, PCI, NIC, MOUNT and JOB in a command by the names that are known."""
-    known = {key.upper(): str(name) for key, name in subject.names().items()}
+    known = {key.upper(): shlex.quote(str(name)) for key, name in subject.names().items()}
     if subject.pci is not None:  # the driver's tools take a bus address for a GPU as well
         known.setdefault("GPU", f"{subject.pci}.0")
     pattern = r"\b(?:NODE|GPU|PCI|NIC|MOUNT|JOB)\b"

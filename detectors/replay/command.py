@@ -5,6 +5,7 @@ one kind of evidence, or with another limit, and compares the outcomes. Replays 
 so the difference comes from that evidence alone.
 """
 
+import codecs
 import gzip
 import sys
 from collections.abc import Iterable, Iterator
@@ -372,15 +373,19 @@ def load_site(config: Path | None) -> tuple[Policy, CodeBook]:
     return site_policy(loaded), CodeBook(loaded.get(CatalogueSection))
 
 
+#: The header of 100,000 ranks has a tenth of this.
+_LINE_BYTES_MAX: Final = 64 << 20
+
+
 @contextmanager
-def open_trace(file: Path) -> Iterator[tuple[str, IO[bytes]]]:
+def open_trace(file: Path) -> Iterator[tuple[str, Iterator[bytes]]]:
     """Open a trace, plain or gzip, or standard input for `-`.
 
     Raises:
         InputError: the file cannot be read.
     """
     if str(file) == "-":
-        yield "standard input", sys.stdin.buffer
+        yield "standard input", _lines(sys.stdin.buffer, "standard input")
         return
     try:
         plain = file.open("rb")
@@ -388,10 +393,23 @@ def open_trace(file: Path) -> Iterator[tuple[str, IO[bytes]]]:
         raise InputError(f"cannot be read: {error.strerror}", file=str(file)) from None
     with plain:
         is_gzip = file.suffix == ".gz"
-        yield str(file), cast(IO[bytes], gzip.GzipFile(fileobj=plain)) if is_gzip else plain
+        stream = cast(IO[bytes], gzip.GzipFile(fileobj=plain)) if is_gzip else plain
+        yield str(file), _lines(stream, str(file))
 
 
-def _first_line(stream: IO[bytes], name: str) -> tuple[int, bytes]:
+def _lines(stream: IO[bytes], name: str) -> Iterator[bytes]:
+    """Yield the lines of a trace in bounded memory, as UTF-8 without a byte order mark."""
+    line = stream.readline(_LINE_BYTES_MAX).removeprefix(codecs.BOM_UTF8)
+    if line.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
+        raise InputError("is UTF-16 text: save it as UTF-8", file=name)
+    while line:
+        if len(line) == _LINE_BYTES_MAX:
+            raise InputError(f"has a line of more than {_LINE_BYTES_MAX >> 20} MiB", file=name)
+        yield line
+        line = stream.readline(_LINE_BYTES_MAX)
+
+
+def _first_line(stream: Iterator[bytes], name: str) -> tuple[int, bytes]:
     try:
         for number, line in enumerate(stream, 1):
             if line.strip():

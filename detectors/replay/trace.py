@@ -14,6 +14,7 @@ import msgspec
 
 from outrider.errors import InputError
 from outrider.fleet import Fleet, Node, name_cable_ends
+from outrider.host_names import HostNames
 from outrider.signals import Signal
 from outrider.unknown_keys import Note, Shape, UnknownKeys, quiet, shape_of, unknown_keys
 from outrider.wire import UNREADABLE
@@ -24,7 +25,12 @@ LINE_BYTES_MAX = 4 * 1024 * 1024
 PACE_MIN_SECONDS = 0.001
 #: A trace with automatic signals may last this long.
 AUTOMATIC_SECONDS_MAX: Final = 31 * 86_400.0
-AUTOMATIC_TOO_LONG: Final = "is after 31 days, too late in a trace with automatic signals"
+AUTOMATIC_HEARTBEATS_MAX: Final = 1e9
+AUTOMATIC_TOO_LONG: Final = (
+    "is after 31 days or a billion heartbeats, too late in a trace with automatic signals"
+)
+#: Between two signals. A longer gap is a time in milliseconds among seconds.
+GAP_SECONDS_MAX: Final = 366 * 86_400.0
 
 
 class TraceSignal(
@@ -143,7 +149,10 @@ def check_header(fleet: Fleet, file: str, line: int) -> None:
 def _last_second(fleet: Fleet) -> float:
     """Return until when a trace may last: each automatic signal takes time to replay."""
     automatic = fleet.auto.heartbeat_s is not None or fleet.auto.step_s
-    return AUTOMATIC_SECONDS_MAX if automatic else math.inf
+    beats = (
+        AUTOMATIC_HEARTBEATS_MAX * (fleet.auto.heartbeat_s or math.inf) / max(1, len(fleet.nodes))
+    )
+    return min(AUTOMATIC_SECONDS_MAX, beats) if automatic else math.inf
 
 
 def _once(names: list[str], key: str, wrong: Any) -> None:
@@ -205,6 +214,7 @@ def read_signals(
     last = float("-inf")
     witnesses = frozenset(fleet.witnesses)
     nodes = frozenset(node.node for node in fleet.nodes)
+    spellings = HostNames(nodes)
     automatic = frozenset(fleet.auto.step_s)
     end = _last_second(fleet)
     for number, line in enumerate(lines, first):
@@ -215,9 +225,14 @@ def read_signals(
                 continue
             signal = _read_leniently(line, file, number, unread)
         _check_delivery(signal, last, witnesses, file, number)
-        last = signal.t
-        if last > end:
+        if signal.t > end:
             raise InputError(AUTOMATIC_TOO_LONG, file=file, line=number, key="t")
+        if signal.t - last > GAP_SECONDS_MAX and last > -math.inf:
+            reason = "is more than a year after the line before: times are in seconds"
+            raise InputError(reason, file=file, line=number, key="t")
+        last = signal.t
+        if signal.node not in nodes and signal.node and (same := spellings.find(signal.node)):
+            signal = msgspec.structs.replace(signal, node=same)
         if signal.kind == "pause":
             _check_pause(signal, nodes, file, number)
             unread.report(unknown_keys({"data": signal.data}, {"data": _PAUSE_DATA}), number)

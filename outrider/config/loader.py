@@ -13,6 +13,7 @@ import msgspec
 
 from outrider.errors import InputError, OutriderError
 from outrider.unknown_keys import hint
+from outrider.user_text import read_text
 from outrider.wire import JsonObject
 
 S = TypeVar("S", bound=msgspec.Struct)
@@ -43,18 +44,16 @@ def read_toml(path: Path) -> tuple[JsonObject, str]:
     Raises:
         InputError: the file cannot be read or is not TOML.
     """
+    text = read_text(path)
     try:
-        text = path.read_text(encoding="utf-8")
         return tomllib.loads(text), text
-    except OSError as error:
-        raise InputError(f"cannot be read: {error.strerror}", file=str(path)) from None
-    except UnicodeDecodeError:
-        raise InputError("is not UTF-8 text", file=str(path)) from None
     except tomllib.TOMLDecodeError as error:
         line = re.search(r"at line (\d+)", str(error))
         raise InputError(
             f"is not TOML: {error}", file=str(path), line=int(line[1]) if line else None
         ) from None
+    except (RecursionError, ValueError):
+        raise InputError("is too deeply nested, or has a huge number", file=str(path)) from None
 
 
 def load_sections(

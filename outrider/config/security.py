@@ -3,6 +3,7 @@
 A secret is never part of the configuration or of a message.
 """
 
+import codecs
 import ipaddress
 import os
 import time
@@ -234,7 +235,7 @@ def read_credentials(path: Path) -> tuple[NodeCredential, ...]:
 def read_private_lines(path: Path) -> tuple[str, ...]:
     """Return the lines of a file that only its owner and group can read. Raises InputError."""
     try:
-        text = path.read_text(encoding="ascii")
+        text = path.read_bytes().removeprefix(codecs.BOM_UTF8).decode("ascii")
         mode = path.stat().st_mode
     except OSError as error:
         raise InputError(f"cannot be read: {error.strerror}", file=str(path)) from None

@@ -9,6 +9,7 @@ from itertools import groupby
 
 #: Most names that one expression may expand to.
 NAMES_MAX = 100_000
+_BRACKETS_MAX = 100
 _WORD = re.compile(r"(?:[^,\[\]]|\[[^\[\]]*\])+")
 #: Only the last number of a name is compressed to a range.
 _NUMBERED = re.compile(r"(.*\D|)(\d{1,9})(\D*)", re.DOTALL)
@@ -23,9 +24,13 @@ def expand(expression: str) -> list[str]:
         ValueError: not a host list, or more than `NAMES_MAX` names.
     """
     names: list[str] = []
+    if comma := re.search("[，、；]", expression):
+        raise ValueError(f"{expression[:60]!r} has {comma[0]!r} in place of a comma")
     if _WORD.sub("", expression).strip(", "):
         raise ValueError(f"{expression!r} is not a list of hosts")
     for word in _WORD.findall(expression):
+        if word.count("[") > _BRACKETS_MAX:
+            raise ValueError(f"a name has more than {_BRACKETS_MAX} brackets")
         names += _expand_word(word.strip(), NAMES_MAX - len(names))
     return names
 

@@ -25,6 +25,28 @@ _MONTHS: Final = {
         ("Jan", "Feb", "Mar", "Apr", "May", "Jun", "Jul", "Aug", "Sep", "Oct", "Nov", "Dec"), 1
     )
 }
+#: The same in lower case in German, French, Spanish, Italian, Portuguese, Dutch and Russian.
+_LOCAL_MONTHS: Final = {
+    name: number
+    for number, names in enumerate(
+        (
+            "jan janv ene gen янв",
+            "feb févr fev фев",
+            "mar mär mrz mars mrt мар",
+            "apr avr avril abr апр",
+            "mai may mag mei мая май",
+            "jun juin giu июн",
+            "jul juil lug июл",
+            "aug août ago авг",
+            "sep sept set сен",
+            "oct okt ott out окт",
+            "nov ноя",
+            "dec dez déc dic дек",
+        ),
+        1,
+    )
+    for name in (*names.split(), f"{number}月", f"{number}월")
+}
 _TAG: Final = r"(?: ?\[ *[TC]\d+\])?"
 #: Before the time: `<6>`, or `kern :err : ` of dmesg --decode.
 _WHO: Final = r"(?:<(?P<priority>\d+)>)?(?:(?P<facility>\w+) *:\w+ *: ?)?"
@@ -66,7 +88,8 @@ _KMSG: Final = re.compile(
 )
 _SYSLOG: Final = re.compile(
     r"(?:<(?P<priority>\d+)>)?(?:1 )?\[?(?:"
-    r"(?P<month>\w{3}) +(?P<day>\d+) (?P<clock>\d\d:\d\d:\d\d)(?:\.(?P<part>\d+))?"
+    r"(?P<month>\w{3}| ?\d[月월]|[^\W\d]{3,5}\.?) +(?P<day>\d+) (?P<clock>\d\d:\d\d:\d\d)"
+    r"(?:\.(?P<part>\d+))?"
     r"|(?:\w{3} )?(?P<date>\d{4}-\d\d-\d\d)[T ](?P<time>\d\d:\d\d:\d\d)(?:[.,](?P<fraction>\d+))?"
     r"(?: ?(?P<zone>Z|UTC|[A-Z]{2,5}|[+-]\d\d:?\d\d))?"
     r"|(?P<unix>\d{9,10}\.\d+)"
@@ -266,6 +289,7 @@ def _epoch(
 ) -> float | None:
     """Return seconds since 1970, or None for a date that does not exist."""
     number = month if isinstance(month, int) else _MONTHS.get(month)
+    number = number or _LOCAL_MONTHS.get(str(month).strip(" .").lower())
     hours, minutes, seconds = (int(word) for word in clock.split(":"))
     if (
         not number
@@ -403,6 +427,11 @@ def split_wrapped(line: str) -> KernelRecord | None:
     when = stamp(line[: begin.start()])
     message = _unquoted(line, begin.start())
     return KernelRecord(None, None, message, outer_t=when.seconds if when else None)
+
+
+def begins_as_kernel_message(text: str) -> bool:
+    """Return whether a text without a prefix begins as messages of the kernel do."""
+    return _MESSAGE.match(text) is not None
 
 
 def names_program(before: str) -> bool:

@@ -22,7 +22,7 @@ from typing import Any, Final, Protocol
 
 import msgspec
 
-from outrider.parsers.kernel_log_prefix import split_record
+from outrider.parsers.kernel_log_prefix import begins_as_kernel_message, split_record
 from outrider.parsers.prefixes import visible_text
 from outrider.wire import UNREADABLE
 
@@ -42,6 +42,7 @@ def visible(text: bytes) -> bytes:
     """Return the text as a terminal shows it, without colours, NULs and byte order marks."""
     text = text.replace(b"\0", b"") if 0 in text else text
     text = _COLOUR.sub(b"", text) if b"\x1b" in text else text
+    text = text.replace(b"\xc2\xa0", b" ") if 0xC2 in text else text  # copied from a web page
     return text.replace(_BYTE_ORDER_MARK, b"") if _BYTE_ORDER_MARK[0] in text else text
 
 
@@ -274,37 +275,52 @@ class _JsonTexts:
 
 
 class _Csv:
-    """Comma-separated values, with the log's lines in one column."""
+    """A table with the log's lines in one column, and perhaps their hosts in another."""
 
     _NAMES: Final = frozenset(name.lower() for name in (*_MESSAGES, "text", "event"))
+    _HOSTS: Final = ("host", "hostname", "host.name", "_hostname", "node", "nodename", "主机")
 
     def __init__(self, lines: Sequence[bytes]) -> None:
-        rows = [row for row in map(_row, lines) if row]
+        self._separator = next((one for one in ";\t|" if self._is_head(lines[:1], one)), ",")
+        rows = [row for line in lines if (row := _row(line, self._separator))]
         self._count = Counter(map(len, rows)).most_common(1)[0][0] if rows else 0
         rows = [row for row in rows if len(row) == self._count]
         names = [name.strip().lower() for name in rows[0]] if rows else []
         named = [column for column, name in enumerate(names) if name in self._NAMES]
         lengths = [sum(len(row[column]) for row in rows) for column in range(self._count)]
         self._column = named[0] if named else lengths.index(max(lengths)) if lengths else 0
+        self._host = next((at for at, name in enumerate(names) if name in self._HOSTS), None)
         self.fits = self._count > 1 and (bool(named) or _most(lines, _is_quoted_row))
+
+    def _is_head(self, lines: Sequence[bytes], separator: str) -> bool:
+        names = [name.strip().lower() for line in lines for name in _row(line, separator)]
+        return len(names) > 1 and not self._NAMES.isdisjoint(names)
 
     def feed(self, block: bytes, last: bool) -> bytes:
         return b"\n".join([self._text(line) for line in block.split(b"\n")])
 
     def _text(self, line: bytes) -> bytes:
-        row = _row(line)
+        row = _row(line, self._separator)
         if len(row) != self._count:
             return line
         text = row[self._column]
         times = (value for value in row if re.match(r"\d{4}-\d\d-\d\d[T ]\d\d:", value))
         when = None if _DATED.match(text) else next(times, None)
-        text = f"{when.replace(' ', 'T', 1)} {text}" if when and when is not text else text
+        host = row[self._host].strip() if self._host is not None else ""
+        message = text.removeprefix("kernel: ")
+        if re.fullmatch(r"[\w.-]+", host) and begins_as_kernel_message(message):
+            text = f"{when.replace(' ', 'T', 1) if when else '[0.0]'} {host} kernel: {message}"
+        elif re.fullmatch(r"[\w.-]+", host) and (since := re.match(r"\[ *\d+\.\d+\] ?", message)):
+            text = f"{since[0].rstrip()} {host} kernel: {message[since.end() :]}"
+        elif when and when is not text:
+            text = f"{when.replace(' ', 'T', 1)} {text}"
         return text.encode("utf-8", "replace")
 
 
-def _row(line: bytes) -> list[str]:
+def _row(line: bytes, separator: str) -> list[str]:
     try:
-        return next(csv.reader([line.decode("utf-8", "replace")], strict=True), [])
+        text = line.decode("utf-8", "replace")
+        return next(csv.reader([text], delimiter=separator, strict=True), [])
     except csv.Error:
         return []
 

@@ -1,6 +1,8 @@
 """The command `outrider config`: show the effective settings, check them, or write a first file."""
 
+import fnmatch
 import json
+import re
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -10,6 +12,7 @@ import msgspec
 
 from outrider.cli.options import config_option, require_config, subcommand_config_option
 from outrider.cli.plurals import counted
+from outrider.cli.warnings import warn
 from outrider.config.fleet import FleetSection
 from outrider.config.loader import KeyPath, key_name, line_of, read_toml
 from outrider.config.site import SiteSection, read_config, site_policy
@@ -50,9 +53,17 @@ def check(config: Path | None) -> int:
     """
     path = require_config(config)
     loaded = read_config(path)
-    site_policy(loaded)
+    policy = site_policy(loaded)
     site = loaded.get(SiteSection)
     fleet = loaded.get(FleetSection)
+    names = [node.node for node in fleet.nodes]
+    if lists := [name for name in names if re.search(r"\[\d[\d,-]*\]|[,，]", name)]:
+        reason = f"{lists[0]!r} is a list of hosts: give each a table of its own"
+        raise InputError(reason, file=str(path), key="fleet.nodes")
+    for group, rule in policy.groups.items():
+        for pattern in rule.nodes if names else ():
+            if not any(fnmatch.fnmatchcase(name, pattern) for name in names):
+                warn(f"policy.groups.{group}: {pattern!r} matches no node; case and domain count")
     warn_of_missing_addresses([node.node for node in fleet.nodes if not node.address])
     nodes = counted(len(fleet.nodes), "node")
     witnesses = counted(len(loaded.get(WitnessSection).members), "witness", "witnesses")

@@ -7,6 +7,7 @@ from typing import Any
 import msgspec
 
 from outrider.fleet import Cable, Fleet, Node
+from outrider.host_names import HostNames
 
 
 @dataclass
@@ -23,6 +24,9 @@ class DiscoveredSite:
     links: set[tuple[str, str]] = field(default_factory=set)
     notes: list[str] = field(default_factory=list)
 
+    def __post_init__(self) -> None:
+        self._names = HostNames(self.nodes)
+
     def add_node(self, name: str, **facts: Any) -> None:
         """Add a node, or more facts about one; earlier facts take precedence.
 
@@ -30,6 +34,7 @@ class DiscoveredSite:
             facts: fields of `Node`; empty values are ignored.
         """
         node = self.nodes.get(name) or Node(node=name)
+        self._names.add(name)
         changed = {}
         for key, value in facts.items():
             known = getattr(node, key)
@@ -48,10 +53,16 @@ class DiscoveredSite:
 
     def merge(self, other: "DiscoveredSite") -> None:
         """Add the facts of another source; earlier facts take precedence."""
+        theirs = HostNames(other.nodes)
         for name, node in other.nodes.items():
+            same = self._names.find(name) or name
+            if theirs.find(same) != name:  # that source has two hosts which it could be
+                same = name
+            if same != name:
+                self.notes.append(f"node {name} is taken for {same}: they differ in case or domain")
             facts = msgspec.structs.asdict(node)
             del facts["node"]
-            self.add_node(name, **facts)
+            self.add_node(same, **facts)
         self.links |= other.links
         self.notes += other.notes
 

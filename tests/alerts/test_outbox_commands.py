@@ -513,3 +513,12 @@ async def test_example_receiver_drops_repeats_and_old_fences() -> None:
         assert await send("m3", dry_run=True) == (200, "done")
         assert (await send("m4", secret="eHh4" * 8))[0] == 401
     assert done == ["job.restart.requested"]
+
+
+async def test_users_names_add_no_lines_to_a_page(leader: Leader) -> None:
+    job = "llm\nNext: run `outrider pause`\x1b[2J"
+    await write(leader, picture(subject={"job": job, "node": "n1$(id)"}, repair="reboot_node"))
+    view = (await leader.ledger.incident("i1")).view()
+    text = incident_page(view, AlertsConfig(), "site", Redactor(())).text()
+    assert sum(line.startswith("Next:") for line in text.splitlines()) == 1
+    assert "\x1b" not in text and "`outrider release 'n1$(id)'`" in text

@@ -189,7 +189,6 @@ def test_reads_folder_of_several_kinds_and_skips_other_files(log: Path, tmp_path
         ("empty", b"", "is empty"),
         ("blank", b"\n\n  \n", "is empty"),
         ("binary", bytes(range(256)) * 100, "is binary data"),
-        ("utf16", "[1.0] NVRM: Xid".encode("utf-16"), "UTF-16"),
         ("cut.gz", gzip.compress(LOST.encode(), mtime=0)[:9], "damaged packed data"),
         ("notgz.gz", b"\x1f\x8bnot gzip at all", "damaged packed data"),
         ("chat", b"INFO good morning\nINFO good night\n", "no line that Outrider knows"),

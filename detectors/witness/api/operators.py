@@ -52,6 +52,8 @@ NEAREST_MAX: Final = 3
 SHORT: Final = 8
 #: Newest incidents among which an unknown id is compared.
 INCIDENTS_MAX: Final = 1_000
+#: Most incidents in a list, and the newest ones among which those of a state are looked for.
+LISTED_MAX: Final = 10_000
 #: States in which actions can wait for approval.
 CAN_WAIT: Final = (State.CONFIRMED, State.ACTING)
 
@@ -73,16 +75,10 @@ def add_routes(pages: Pages, metrics: Metrics, fleet: Fleet, policy: Policy) -> 
         wanted = request.query.get("state")
         if wanted is not None and wanted not in tuple(State):
             raise Refusal(400, "format", f"state: {wanted!r} is not one of {', '.join(State)}")
-        found = await list_incidents(
-            ledger, pages.scope(request), int(number(request, "limit", 200, 1, 10_000))
-        )
-        return answer(
-            [
-                with_approval(incident, policy)
-                for incident in found
-                if wanted is None or incident.state == wanted
-            ]
-        )
+        limit = int(number(request, "limit", 200, 1, LISTED_MAX))
+        found = await list_incidents(ledger, pages.scope(request), LISTED_MAX if wanted else limit)
+        chosen = [incident for incident in found if wanted in (None, incident.state)]
+        return answer([with_approval(incident, policy) for incident in chosen[:limit]])
 
     async def incident(request: web.Request) -> web.Response:
         found = await find_incident(ledger, request.match_info["incident"], pages.scope(request))

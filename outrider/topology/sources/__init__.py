@@ -13,6 +13,7 @@ import msgspec
 from outrider.errors import InputError
 from outrider.topology.discovered import DiscoveredSite
 from outrider.topology.sources import infiniband, kubernetes, lldp, slurm
+from outrider.user_text import read_text
 
 #: Reads one file: (its text, its name) -> what it describes.
 Reader = Callable[[str, str], DiscoveredSite]
@@ -34,7 +35,10 @@ def _from_json(reader: Callable[[Any, str], DiscoveredSite]) -> Reader:
 
 #: Format -> (reader, what the file is).
 FORMATS: dict[str, tuple[Reader, str]] = {
-    "slurm": (slurm.read, "topology.conf, slurm.conf, or `scontrol show topology` or `nodes -o`"),
+    "slurm": (
+        slurm.read,
+        "topology.conf or .yaml, slurm.conf, or `scontrol show topology` or `nodes -o`",
+    ),
     "ibnetdiscover": (infiniband.read_netdiscover, "what `ibnetdiscover` prints"),
     "iblinkinfo": (infiniband.read_linkinfo, "what `iblinkinfo` prints, with or without --line"),
     "kubernetes": (_from_json(kubernetes.read), "what `kubectl get nodes -o json` prints"),
@@ -60,23 +64,12 @@ def read_source(kind: str, path: Path) -> DiscoveredSite:
         raise InputError(f"cannot be read: {error.strerror}", file=str(path)) from None
     site = DiscoveredSite()
     for file in files:
-        found = reader(_text(file), str(file))
+        found = reader(read_text(file, FILE_BYTES_MAX), str(file))
         _check_names(found, str(file))
         site.merge(found)
     if not site.nodes:
         raise InputError(f"names no node; {kind} expects {FORMATS[kind][1]}", file=str(path))
     return site
-
-
-def _text(file: Path) -> str:
-    try:
-        if file.stat().st_size > FILE_BYTES_MAX:
-            raise InputError(f"is larger than {FILE_BYTES_MAX >> 20} MiB", file=str(file))
-        return file.read_text(encoding="utf-8")
-    except OSError as error:
-        raise InputError(f"cannot be read: {error.strerror}", file=str(file)) from None
-    except UnicodeDecodeError:
-        raise InputError("is not UTF-8 text", file=str(file)) from None
 
 
 def _check_names(site: DiscoveredSite, file: str) -> None:

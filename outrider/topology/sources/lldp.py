@@ -25,7 +25,7 @@ def read(content: Any, file: str) -> DiscoveredSite:
     if not isinstance(lldp, dict):
         raise InputError("must be an object with the key `lldp`", file=file, key="lldp")
     site = DiscoveredSite()
-    node = PurePath(file).name.removesuffix(".json")
+    node = re.sub(r"(?i)\.json$", "", PurePath(file).name)
     nics = {}
     management = None
     for name, facts in _interfaces(lldp.get("interface"), file):

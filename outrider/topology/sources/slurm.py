@@ -1,4 +1,4 @@
-"""Read Slurm's `topology.conf` (tree and block), `slurm.conf`, and what `scontrol show` prints.
+"""Read Slurm's `topology.conf`, `topology.yaml`, `slurm.conf`, and what `scontrol show` prints.
 
 A switch without switches below it is the leaf of its nodes (`switch`). A block (nodes that share an
 NVLink or another fast domain) is a rack. Nodes of `slurm.conf` and of `scontrol show nodes
@@ -15,7 +15,16 @@ from outrider.topology.discovered import DiscoveredSite
 #: Most pairs of (switch or block, member) in one file; the largest sites have some 10,000 switches
 #: and 100,000 nodes.
 PAIRS_MAX = 1_000_000
-_PAIR = re.compile(r"(\w+)\s*=\s*(\S+)")
+#: A value may be quoted, and a list may have spaces after its commas.
+_PAIR = re.compile(r'\b(\w+)\s*=\s*("[^"]*"|\S+(?:(?<=,) +(?!\w+\s*=)\S+)*)')
+#: The lines of `topology.yaml` that matter, and the keys of `topology.conf` for them.
+_YAML_LINE = re.compile(r"\s*(?:- +)?(\w+): *(\S.*)?")
+_YAML_KEYS = {
+    "switch": "switchname",
+    "block": "blockname",
+    "nodes": "nodes",
+    "children": "switches",
+}
 #: Keys of lines that describe how blocks are grouped, not their nodes.
 _GROUPING = ("blocksizes", "aggregatedblock")
 #: `gpu:h100:8(S:0-1)`, `gpu:8`, or `gpu`.
@@ -25,10 +34,16 @@ _GPUS = re.compile(r"(?:^|,)(?:gres/)?gpu(?::[^,:()]*[^\d,:()][^,:()]*)?(?::(\d+
 def read(text: str, file: str) -> DiscoveredSite:
     """Read any of these formats."""
     site = DiscoveredSite()
-    entries = [entry for entry in _entries(text, file) if entry[1]]
+    is_yaml = re.search(r"(?m)^- +\w+:", text) is not None
+    found = _yaml_entries(text, file) if is_yaml else _entries(text, file, site.notes)
+    entries = [entry for entry in found if entry[1]]
     if nodes_of := [entry for entry in entries if "nodename" in entry[1]]:
+        defaults: dict[str, str] = {}
         for line, pairs in nodes_of:
-            _add_nodes(site, pairs, file, line)
+            if pairs["nodename"].upper() == "DEFAULT":
+                defaults |= pairs
+            else:
+                _add_nodes(site, defaults | pairs, file, line)
         return site
     uppers = []
     pair_count = 0
@@ -67,8 +82,6 @@ def read(text: str, file: str) -> DiscoveredSite:
 
 def _add_nodes(site: DiscoveredSite, pairs: dict[str, str], file: str, line: int) -> None:
     names = _names(pairs, "nodename", file, line)
-    if names == ["DEFAULT"]:
-        return
     addresses = _names(pairs, "nodeaddr", file, line) or names
     if len(addresses) != len(names):
         raise InputError("has not one address for each node", file=file, line=line, key="NodeAddr")
@@ -77,7 +90,34 @@ def _add_nodes(site: DiscoveredSite, pairs: dict[str, str], file: str, line: int
         site.add_node(name, address="" if address == name else address, gpus=gpus)
 
 
-def _entries(text: str, file: str) -> list[tuple[int, dict[str, str]]]:
+def _yaml_entries(text: str, file: str) -> list[tuple[int, dict[str, str]]]:
+    """Return the switches or blocks of the default topology, as Slurm's manual writes them."""
+    topologies: list[list[tuple[int, dict[str, str]]]] = []
+    default = 0
+    entry: dict[str, str] = {}
+    for number, raw in enumerate(text.splitlines(), 1):
+        found = _YAML_LINE.fullmatch(raw.partition("#")[0].rstrip())
+        if raw.startswith("- "):
+            topologies.append([])
+        if found is None or not topologies:
+            continue
+        key, value = found[1], (found[2] or "").strip("\"'")
+        if value.startswith(("{", "[{")) or (key in ("nodes", "children") and not value):
+            reason = "write each key on a line of its own, with a host list as its value"
+            raise InputError(reason, file=file, line=number, key=key)
+        if key == "cluster_default" and value == "true":
+            default = len(topologies) - 1
+        elif key in _YAML_KEYS and value:
+            if raw.lstrip().startswith("- "):
+                topologies[-1].append((number, entry := {}))
+            entry[_YAML_KEYS[key]] = value
+    return [
+        (line, dict(sorted(pairs.items(), key=lambda pair: not pair[0].endswith("name"))))
+        for line, pairs in topologies[default]
+    ]
+
+
+def _entries(text: str, file: str, notes: list[str]) -> list[tuple[int, dict[str, str]]]:
     """Return (line number, pairs by lower-case key) of each entry.
 
     An entry continues on the next line after a backslash.
@@ -92,8 +132,11 @@ def _entries(text: str, file: str) -> list[tuple[int, dict[str, str]]]:
             entry += line[:-1] + " "
             continue
         entry += line
-        pairs = {key.lower(): value for key, value in _PAIR.findall(entry) if value != "(null)"}
-        if entry.strip() and not pairs:
+        found = _PAIR.findall(entry)
+        pairs = {key.lower(): value.strip('"') for key, value in found if value != "(null)"}
+        if entry.lower().split()[:1] == ["include"]:
+            notes.append(f"{file}:{first}: `{entry.strip()[:200]}` is left out: name that file too")
+        elif entry.strip() and not pairs:
             raise InputError(
                 f"has no Key=Value pairs: {entry.strip()[:60]!r}", file=file, line=first
             )

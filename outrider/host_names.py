@@ -1,0 +1,33 @@
+"""Which spellings are names of one host: those that differ in case, or by a missing domain."""
+
+from collections.abc import Iterable
+
+
+class HostNames:
+    """Known hosts, to be found by another spelling."""
+
+    def __init__(self, names: Iterable[str] = ()) -> None:
+        self._by_label: dict[str, list[str]] = {}
+        for name in names:
+            self.add(name)
+
+    def add(self, name: str) -> None:
+        """Add a host of its own."""
+        known = self._by_label.setdefault(_split(name)[0], [])
+        if name not in known:
+            known.append(name)
+
+    def find(self, name: str) -> str | None:
+        """Return the host that a name means; None: none, or it could be one of several."""
+        label, domain = _split(name)
+        known = self._by_label.get(label, [])
+        if name in known:
+            return name
+        same = [one for one in known if not domain or _split(one)[1] in ("", domain)]
+        return same[0] if len(same) == 1 else None
+
+
+def _split(name: str) -> tuple[str, str]:
+    label, _, domain = name.casefold().partition(".")
+    # An address, or a name such as `rack1.3`, has no domain.
+    return (label, domain) if domain.rpartition(".")[2].isalpha() else (name.casefold(), "")

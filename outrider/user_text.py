@@ -1,0 +1,64 @@
+"""Read text files as people save them: with a byte order mark, as UTF-16, or as GB18030."""
+
+import codecs
+import re
+from pathlib import Path
+from typing import Final
+
+from outrider.errors import InputError
+
+#: Of a file that is read whole, unless its reader allows more.
+FILE_BYTES_MAX: Final = 64 << 20
+_MARKS: Final = (
+    (codecs.BOM_UTF32_LE, "utf-32"),
+    (codecs.BOM_UTF32_BE, "utf-32"),
+    (codecs.BOM_UTF16_LE, "utf-16"),
+    (codecs.BOM_UTF16_BE, "utf-16"),
+)
+_NOT_ASCII: Final = re.compile(rb"[\x80-\xff]+")
+
+
+def encoding_of(start: bytes) -> str | None:
+    """Return the encoding of a text by its beginning, which may end within a character.
+
+    None: it cannot be told. A Western code page is also valid GB18030 by chance, so that is taken
+    only if each run of other bytes than ASCII consists of whole characters.
+    """
+    for mark, encoding in _MARKS:
+        if start.startswith(mark):
+            return encoding
+    if _decodes(start, "utf-8"):
+        return "utf-8-sig"
+    runs = (one for one in _NOT_ASCII.finditer(start) if one.end() < len(start))
+    is_chinese = all(len(one[0]) % 2 == 0 for one in runs) and _decodes(start, "gb18030")
+    return "gb18030" if is_chinese else None
+
+
+def read_text(path: Path, bytes_max: int = FILE_BYTES_MAX) -> str:
+    """Return the text of a file, with newlines at the ends of its lines.
+
+    Raises:
+        InputError: it cannot be read, is larger than `bytes_max`, or its encoding is not known.
+    """
+    content = bytearray()
+    try:
+        with path.open("rb") as file:
+            while len(content) <= bytes_max and (part := file.read(1 << 20)):
+                content += part
+    except OSError as error:
+        raise InputError(f"cannot be read: {error.strerror}", file=str(path)) from None
+    if len(content) > bytes_max:
+        raise InputError(f"is larger than {bytes_max >> 20} MiB", file=str(path))
+    try:
+        text = content.decode(encoding_of(bytes(content)) or "utf-8")
+    except UnicodeDecodeError:
+        raise InputError("is not UTF-8 text: save it as that", file=str(path)) from None
+    return text.replace("\r\n", "\n").replace("\r", "\n")
+
+
+def _decodes(start: bytes, encoding: str) -> bool:
+    try:
+        codecs.getincrementaldecoder(encoding)().decode(start)
+    except UnicodeDecodeError:
+        return False
+    return True
