@@ -18,10 +18,10 @@ unexport PYTHONDONTWRITEBYTECODE
 drill: env
 	$(BIN)/outrider drill --fault $(FAULTS) --seed $(SEED)
 
-# Three workers for two cores: many tests wait. Those with real processes stay together by file.
+# Three workers for two cores: many tests wait. Tests stay together by file, in the order of
+# tests/conftest.py.
 test: env-dev
-	$(BIN)/python -m pytest -m "not real" -n 3
-	$(BIN)/python -m pytest -m real -n 3 --dist loadfile
+	$(BIN)/python -m pytest -n 3 --dist loadfile --no-loadscope-reorder
 
 test-pure: env-dev
 	$(BIN)/python -m pytest -m "not real" -n 2

@@ -31,6 +31,22 @@ EXPECTED_SKIPS = {
 }
 
 
+#: Folders whose files with real processes take minutes each.
+SLOW_FOLDERS = ("integrations", "job", "drills", "docs", "alerts", "deploy", "sdk")
+
+
+@pytest.hookimpl(trylast=True)
+def pytest_collection_modifyitems(items):
+    """Begin with the slow files, so that the quick ones keep all workers busy until the end."""
+    real = {item.path for item in items if item.get_closest_marker("real")}
+    places = {name: place for place, name in enumerate(SLOW_FOLDERS)}
+    items.sort(
+        key=lambda item: (
+            (item.path not in real, places.get(item.path.parent.name, len(places)), item.path)
+        )
+    )
+
+
 def pytest_addoption(parser):
     parser.addoption(
         "--strict-skips", action="store_true", help="fail a test that skips unexpectedly"

@@ -1,7 +1,7 @@
 """The faults of the drill in virtual time."""
 
 import pytest
-from core_cluster import Cluster
+from core_cluster import Cluster, small_fleet
 from msgspec.structs import replace
 
 from outrider.config.policy import Policy
@@ -166,3 +166,14 @@ def test_a_node_released_before_its_agent_runs_is_no_new_fault(returns: bool) ->
         cluster.beat_to["n3"] = {"w1", "w2", "w3"}
     cluster.run(60)
     assert cluster.confirmed() == ["node.panic"] + ["agent.lost"] * (not returns)
+
+
+def test_the_restart_of_one_job_does_not_wait_for_that_of_another() -> None:
+    fleet = small_fleet()
+    jobs = (*fleet.jobs, replace(fleet.jobs[0], job="j2"))
+    cluster = Cluster(fleet=replace(fleet, jobs=jobs))
+    cluster.run(10)
+    cluster.signal("xid", node="n2", gpu=0, value=79)
+    cluster.run(1)
+    first, second = (one for one in cluster.actions() if one.action == "restart")
+    assert first.after and second.after == first.after
