@@ -42,6 +42,8 @@ _CRC: Final = struct.Struct("<I")
 _DEVICE_STEP: Final = struct.Struct("<8sq")
 #: Devices are at most a step apart, a copy may be one more behind, and a host eight ahead.
 _STEPS_KEPT: Final = 12
+#: Where the host is never ahead. Fewer cells stay in the processor's caches.
+_STEPS_KEPT_ON_CPU: Final = 4
 _CELLS: Final = _STEPS_KEPT * len(PARTS)
 #: The file of a job that failed for good is removed by the user's next job after this time.
 _KEPT_SECONDS: Final = 7 * 86400.0
@@ -70,9 +72,11 @@ class RankStates:
 
     Args:
         job_folder: `<root>/<job>`.
+        runs_ahead: the host may be steps ahead of its device.
     """
 
-    def __init__(self, job_folder: Path, slot: int) -> None:
+    def __init__(self, job_folder: Path, slot: int, *, runs_ahead: bool = False) -> None:
+        self._steps_kept = _STEPS_KEPT if runs_ahead else _STEPS_KEPT_ON_CPU
         self._job_folder = job_folder
         self._slot = slot
         base = os.environ.get("OUTRIDER_LOCAL_DIR") or _MEMORY
@@ -93,7 +97,7 @@ class RankStates:
         if self._is_off:
             return
         index = PARTS.index(part)
-        start = (step % _STEPS_KEPT * len(PARTS) + index) * CELL_BYTES
+        start = (step % self._steps_kept * len(PARTS) + index) * CELL_BYTES
         size = _HEAD.size + len(data)
         if size > CELL_BYTES:
             return

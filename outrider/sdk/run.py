@@ -86,7 +86,11 @@ class Run:
         self._run_facts = run_identity.describe(identity.run, sys.argv, state.optimizers)
         self._states: RankStates | None = None
         if identity.root is not None:
-            self._states = RankStates(job_folder(identity.root, identity.job), identity.slot)
+            self._states = RankStates(
+                job_folder(identity.root, identity.job),
+                identity.slot,
+                runs_ahead=self._device.first is not None,
+            )
         kept = None if not_saved else self._states
         self.loop = LoopState(state, self._random, kept, speaks=identity.slot == 0)
         self._device_steps = DeviceSteps(self._device, state)
