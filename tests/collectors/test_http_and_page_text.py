@@ -33,7 +33,7 @@ def answered(answer: bytes, seconds: float) -> Iterator[_Connection]:
 
         threading.Thread(target=serve, daemon=True).start()
         member = Member(name="w1", http_port=server.getsockname()[1], heartbeat_port=1)
-        with contextlib.closing(_Connection(member, None, {}, seconds)) as connection:
+        with contextlib.closing(_Connection(member, None, "", seconds)) as connection:
             yield connection
         server.shutdown(socket.SHUT_RDWR)
 

@@ -348,10 +348,13 @@ def logs_read(folder: Path, name: str) -> bool:
     return bool(list(follower.blocks()))
 
 
-def dumps_read(folder: Path, _: str) -> bool:
-    collector = flight(folder)
-    collector._listed_t = 0.0
-    outcomes = [collector.read(now) for now in (1.0, 2.0)]
+def dumps_read(folder: Path, name: str) -> bool:
+    collector = flight(folder, LocalRank(job="j", rank=1, slot=1, attempt=1, pid=os.getpid()))
+    # Only a dump that appears while its rank runs is read.
+    (folder / name).rename(folder / "aside")
+    collector.read(0.0)
+    (folder / "aside").rename(folder / name)
+    outcomes = [collector.read(now) for now in (1.0, 2.0, 3.0)]
     return any(outcome.signals for outcome in outcomes if isinstance(outcome, Readings))
 
 

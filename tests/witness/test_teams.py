@@ -230,7 +230,7 @@ def test_a_pod_with_the_label_of_another_namespaces_job_gives_no_rights() -> Non
     assert [job for job in (*pods, "unknown") if scope.has_job(job)] == ["own"]
 
 
-async def test_a_credential_is_derived_once_for_each_request(
+async def test_a_credential_is_derived_for_the_first_request_only(
     site: Site, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     headers = site.node()
@@ -239,5 +239,8 @@ async def test_a_credential_is_derived_once_for_each_request(
     monkeypatch.setattr(
         credentials, "issue_credential", lambda *of: derived.append(of) or issue(*of)
     )
-    assert (await site.client.get("/v1/orders?node=vision-node", headers=headers)).status == 200
-    assert len(derived) == 1
+    counts = []
+    for _ in range(2):
+        assert (await site.client.get("/v1/orders?node=vision-node", headers=headers)).status == 200
+        counts.append(len(derived))
+    assert 0 < counts[0] == counts[1]
