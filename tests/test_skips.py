@@ -24,7 +24,8 @@ IN_THE_TEST = "def test_it():\n    pytest.skip({!r})"
         ("pytest.importorskip('not_installed')", ["--strict-skips"], False),
     ],
 )
-def test_only_expected_skips_pass(tmp_path, source, options, passes):
+def test_only_expected_skips_pass(tmp_path, monkeypatch, source, options, passes):
+    monkeypatch.delenv("PYTEST_ADDOPTS", raising=False)
     shutil.copy(Path(__file__).with_name("conftest.py"), tmp_path)
     (tmp_path / "test_sample.py").write_text(f"import pytest\n{source}\n")
     done = subprocess.run(

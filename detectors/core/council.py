@@ -406,7 +406,7 @@ class Council:
     def _job(self, signal: Signal, payload: JobPayload, now: float) -> list[Decision]:
         """Note where a job's ranks are; a new attempt means that its recovery is under way."""
         known = self.cluster.jobs.get(signal.job or "")
-        before = self._stored_starts.pop(signal.job or "", None)
+        before = stored = self._stored_starts.pop(signal.job or "", None)
         if known is not None and before is None:
             before = known.launch, known.attempt
         self.recovery.follow_fence(payload.fence)
@@ -416,7 +416,8 @@ class Council:
         if state is not None:
             if before is not None and before[0] and before[0] != state.launch:
                 decisions += self.store.submitted_again(state, now)
-            for incident in self.open.values():
+            # A new leader reads every job again; the last one has followed those starts already.
+            for incident in self.open.values() if stored != (state.launch, state.attempt) else ():
                 attempt = incident.jobs.get(state.name, state.attempt)
                 if incident.state is State.ACTING and attempt < state.attempt:
                     decisions += self.store.progress(incident, State.RECOVERING, now)
