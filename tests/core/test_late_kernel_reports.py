@@ -1,7 +1,7 @@
 """The kernel's report arrives just after a rank's exit, in a job that its launchers restart."""
 
 import pytest
-from core_cluster import Cluster
+from core_cluster import Cluster, small_fleet
 
 from outrider.config.policy import Policy
 
@@ -84,3 +84,29 @@ def test_site_may_turn_the_wait_off() -> None:
     cluster = launched(exit_wait_seconds=0.0)
     cluster.kill(1)
     assert restarts(cluster) == [[]]
+
+
+@pytest.mark.parametrize(("third", "second_restart"), [("n3", [[("n3", "n6")]]), ("n7", [])])
+def test_attempt_that_begins_on_a_gpu_that_failed_during_the_restart_leaves_it(
+    third: str, second_restart: list
+) -> None:
+    cluster = Cluster(fleet=small_fleet(7, 3))
+    cluster.signal("job", job="j1", value=1, data={"launcher": True})
+    cluster.run(8.0)
+    cluster.stepping = False
+    cluster.signal("xid", node="n2", gpu=0, value=79)
+    cluster.run(1.0)
+    for rank in range(4):
+        cluster.kill(rank, -15, reason="cancelled")
+    cluster.run(1.0)
+    cluster.signal("xid", node="n3", gpu=0, value=79)
+    cluster.run(1.0)
+    cluster.attempt = 2
+    slots = [[node, 0] for node in ("n1", "n5", third, "n4")]
+    for _ in range(2):  # several launchers describe it
+        cluster.signal("job", job="j1", value=2, data={"launcher": True, "slots": slots})
+        cluster.run(2.0)
+    of_second = [
+        one for one in cluster.actions() if one.action == "restart" and one.target.attempt == 2
+    ]
+    assert [[(item.from_, item.to) for item in one.replace] for one in of_second] == second_restart

@@ -97,6 +97,8 @@ class CodeCase:
     old: bool = False
     #: The driver reported that the GPU has recovered; what follows is still a consequence.
     recovered: bool = False
+    #: It asks for a restart, and whether a job has run on its node since; None: it does not.
+    met_job: bool | None = None
 
     def add(
         self, gpu: Gpu, reading: Reading, role: Role, now: float, pid: int | None = None

@@ -521,6 +521,13 @@ class GpuXidRule(Rule):
         )
         return ExitLead(is_suspected=True) if is_suspected else None
 
+    def job_described(self, state: JobState, now: float) -> None:
+        """Restart a job that begins on a node whose fault came between two of its attempts."""
+        for node, cases in self.cases.items() if not state.ended else ():
+            for case in cases if node in state.node_ranks else ():
+                if case.met_job is False:
+                    self._report(case, now)
+
     def job_stalled(self, job: str, now: float, text: str) -> None:
         """Handle a stalled job: errors of its nodes' GPUs explain it."""
         state = self.cluster.jobs.get(job)
@@ -561,6 +568,8 @@ class GpuXidRule(Rule):
         response, decisive = case.response(), case.decisive() or layered
         if decisive and not layered and self.thresholds.needs_second_layer:
             response = case.response(decisive=True)
+        if response == "restart":
+            case.met_job = case.met_job or bool(self.cluster.jobs_on(cause.gpu.node))
         if response == "restart" and not self.cluster.jobs_on(cause.gpu.node):
             # Nothing runs there: keep the node out of work, which harms no job.
             response, decisive = "drain", True
