@@ -11,10 +11,15 @@ from typing import Final
 import msgspec
 
 from detectors.witness.ledger.protocol import Ledger
-from outrider.wire import FORMAT, Order
+from outrider.wire import FORMAT, Order, OrderName
 
 #: Orders in one answer.
 ANSWER_MAX: Final = 100
+#: An agent of the first release cannot read an answer with one of these orders, and asks again. Its
+#: requests are those of the second release, which needs them, so only that tells the two apart.
+LATER_ORDERS: Final = frozenset({"restart", "release"})
+#: How often it gets such an answer before these orders are left out: one may be lost on its way.
+OFFERS_MAX: Final = 2
 
 
 @dataclass(slots=True)
@@ -48,6 +53,8 @@ class OrderBoard:
         self._own: dict[str, int] = {}
         self._shared: list[_SharedOrder] = []
         self._waiting: dict[str, set[asyncio.Future[None]]] = {}
+        #: Node -> the `after` of its requests that got `LATER_ORDERS`, and their number.
+        self._offers: dict[str, tuple[int, int]] = {}
 
     async def refresh(self) -> None:
         """Read which nodes have new orders; called when the ledger has changed."""
@@ -71,23 +78,32 @@ class OrderBoard:
         """Return a node's orders above the number `after` as JSON; wait `seconds` for the first."""
         reads_ranges = agent_format >= FORMAT
         until = self._ledger.clock.monotonic() + seconds
+        asked_after, offers = self._offers.pop(node, (after, 0))
+        offers = offers if asked_after == after and not reads_ranges else 0
         while True:
             position = self._position
             orders = await self._read(node, after, reads_ranges)
+            if not reads_ranges and any(name in LATER_ORDERS for name, _ in orders):
+                self._offers[node] = (after, offers + 1)
+                if offers >= OFFERS_MAX:
+                    orders = [one for one in orders if one[0] not in LATER_ORDERS]
             left = until - self._ledger.clock.monotonic()
             if orders or left <= 0:
-                return b"[" + b",".join(orders) + b"]"
+                return b"[" + b",".join(body for _, body in orders) + b"]"
             if position == self._position:  # else an order may have come during the read
                 await self.wait(node, left)
 
-    async def _read(self, node: str, after: int, reads_ranges: bool) -> list[bytes]:
+    async def _read(
+        self, node: str, after: int, reads_ranges: bool
+    ) -> list[tuple[OrderName, bytes]]:
+        """Return the name and the JSON of each order."""
         # The ledger is asked for a node's own orders, because a `stop` may have been cleared.
         if self._position is None or self._own.get(node, 0) > after:
             orders = await self._ledger.read_orders(node, after, ANSWER_MAX)
-            return [_encode(order, reads_ranges) for order in orders]
+            return [(order.order, _encode(order, reads_ranges)) for order in orders]
         now = self._ledger.clock.monotonic()
         return [
-            one.json(reads_ranges)
+            (one.order.order, one.json(reads_ranges))
             for one in self._shared
             if one.order.number > after and node in one.nodes and one.until > now
         ][:ANSWER_MAX]

@@ -42,6 +42,18 @@ async def test_own_and_shared_orders_come_in_their_order_and_end(ledger):
         await board.refresh()
 
 
+async def test_an_agent_that_cannot_read_a_release_gets_its_other_orders(ledger):
+    board = OrderBoard(ledger)
+    orders = [Order(number=0, id=name, order=name) for name in ("release", "publish")]
+    await ledger.put_orders([OrderTo(to="n1", order=order) for order in orders])
+
+    async def names(*agent_format):
+        return [one.id for one in decode_orders(await board.poll("n1", 0, 0.0, *agent_format))]
+
+    assert [await names() for _ in range(4)] == [["release", "publish"]] * 2 + [["publish"]] * 2
+    assert [await names(FORMAT) for _ in range(4)] == [["release", "publish"]] * 4
+
+
 def described(node, **data):
     job = Signal(t=1.0, kind="job", node=node, job="j", value=1, source="launcher", data=data)
     return encode_batch([Signal(t=1.0, kind="xid", node=node, value=79), job])
