@@ -28,6 +28,7 @@ EXPECTED_SKIPS = {
     "no right to make network interfaces",
     "users may not make namespaces here",
     "journald does not run here",
+    "the checkout has no history",
 }
 
 

@@ -1,0 +1,141 @@
+"""A site of the last release is upgraded under a running job, as `docs/how-to/upgrade.md` says."""
+
+import asyncio
+import io
+import os
+import signal
+import subprocess
+import sys
+import tarfile
+import tomllib
+from pathlib import Path
+
+import aiohttp
+import pytest
+
+from drills.cluster.network import make_network
+from drills.drill import nodes, scheduler
+from drills.drill.cluster import DrillCluster
+from drills.drill.processes import OUTRIDER, end, start, until
+from drills.drill.records import newest_step, read_run
+from drills.drill.single_faults import wait_for_step
+from drills.drill.site import NODES, WITNESSES, Site
+from outrider import __version__
+
+pytestmark = pytest.mark.real
+LAST_RELEASE = "37a2955e"
+SERVICES = (*(f"witness:{name}" for name in WITNESSES), "deliverer")
+
+
+@pytest.fixture
+def released(tmp_path):
+    """Unpack the last release, and return the words that start its Python."""
+    archive = subprocess.run(
+        ["git", "archive", LAST_RELEASE], cwd=Path(__file__).parents[2], capture_output=True
+    )
+    if archive.returncode:
+        pytest.skip("the checkout has no history")
+    folder = tmp_path / "released"
+    with tarfile.open(fileobj=io.BytesIO(archive.stdout)) as files:
+        files.extractall(folder, filter="data")
+    project = tomllib.loads((folder / "pyproject.toml").read_text())["project"]
+    about = folder / f"outrider-{project['version']}.dist-info"
+    about.mkdir()
+    (about / "METADATA").write_text(f"Name: outrider\nVersion: {project['version']}\n")
+    (about / "entry_points.txt").write_text(
+        "".join(
+            f"[{group}]\n" + "".join(f"{name} = {target}\n" for name, target in points.items())
+            for group, points in project["entry-points"].items()
+        )
+    )
+    return ("env", f"--chdir={folder}", f"PYTHONPATH={folder}", sys.executable)
+
+
+class SiteOfServices(DrillCluster):
+    """Each witness and the deliverer is a process that can be restarted by itself."""
+
+    def __init__(self, site, python):
+        super().__init__(site, seed=1)
+        self.steps = 100_000
+        self.python = python
+        self.services = {}
+
+    async def _start(self):
+        for node in self.nodes.values():
+            await node.connect()
+        await self.scheduler.start()
+        token = self.site.secret("operator").read_text().strip()
+        self._http = aiohttp.ClientSession(headers={"authorization": f"Bearer {token}"})
+        await asyncio.gather(*(self.restart(name, self.python) for name in SERVICES))
+        await asyncio.gather(*map(self.restart_agent, self.nodes.values()))
+
+    async def __aexit__(self, *_):
+        await super().__aexit__()
+        await asyncio.gather(*map(end, self.services.values()))
+
+    async def restart(self, name, python):
+        if name in self.services:
+            await end(self.services[name])
+        words = [*python, "-m", "detectors.witness.up", name, str(self.site.config_path())]
+        self.services[name] = await start(words, self.site.folder / "logs" / f"{name}.log")
+        if witness := name.partition(":")[2]:
+
+            async def answers():
+                return await self.ask(witness, "/healthz") is not None
+
+            await until(answers, f"{name} is not up")
+
+    async def restart_agent(self, node):
+        if node.is_running("agent"):
+            os.kill(node.pid("agent"), signal.SIGTERM)
+            await until(lambda: not node.is_running("agent"), "the agent does not end")
+        await node.start_agent()
+        await until(node.has_agent, "the agent is not up")
+
+    async def command(self, *words):
+        words = [*OUTRIDER, *words, "--config", str(self.site.config_path())]
+        process = await start(words, self.site.folder / "logs" / "commands.log")
+        assert await process.wait() == 0, words
+
+    async def train(self, steps):
+        await wait_for_step(self, newest_step(self.site.records(), self.site.world) + steps)
+
+    async def confirmed(self):
+        views = [one.view() for one in await self.incidents()]
+        loud = [one for one in views if one.response not in ("ignore", "watch")]
+        return {one.fault for one in loud if one.state not in ("suspected", "refuted")}
+
+
+async def test_the_job_goes_on_and_a_fault_meanwhile_is_recovered(tmp_path, released, monkeypatch):
+    site = Site(tmp_path / "site", make_network("loopback")[0], 60.0, NODES[:3], world=2)
+    site.prepare()
+    for module in (nodes, scheduler):  # the job keeps the old launcher and SDK to its end
+        monkeypatch.setattr(module, "OUTRIDER", (*released, *OUTRIDER[1:]))
+    async with SiteOfServices(site, released) as cluster:
+        await cluster.submit()
+        await cluster.train(20)
+        assert (await cluster.ask("w1", "/v1/status"))["version"] != __version__
+        await cluster.command("pause", "--reason", "upgrade")
+        for name in SERVICES:
+            await cluster.restart(name, (sys.executable,))
+            await cluster.command("status", "--wait", "60")
+        monkeypatch.setattr(nodes, "OUTRIDER", OUTRIDER)
+        first, second, spare = cluster.nodes.values()
+        await cluster.restart_agent(first)
+        await cluster.train(60)
+        assert (await cluster.ask("w1", "/v1/status"))["version"] == __version__
+        assert cluster.attempt == 1
+        assert await cluster.confirmed() == set()
+        assert [event.type for event in cluster.scheduler.events if event.webhook] == []
+
+        os.kill(cluster.rank_pid(1), signal.SIGKILL)  # under an old agent, beside a new one
+        await until(lambda: any(site.snapshots().glob("*/*/MANIFEST.json")), "nothing is saved")
+        for node in (second, spare):
+            await cluster.restart_agent(node)
+        await cluster.command("resume")
+        await until(lambda: cluster.has_started_after(1), "the job is not restarted")
+        await cluster.train(10)
+        assert await cluster.confirmed() - {"job.standing"} == {"job.rank_exit"}
+    run = read_run(site.records(), site.world)
+    assert run.attempts == 2
+    assert run.repeated_steps <= 1
