@@ -17,6 +17,8 @@ from urllib.parse import quote, unquote
 
 from outrider.hashes import blake2s, compare_digest
 
+#: Of a line of a file. One of a later format begins with `outrider.formats.MARK`, as no name can.
+CREDENTIAL_FORMAT: Final = 1
 #: First part of a bearer token of one node; other tokens are hexadecimal.
 TOKEN_PREFIX: Final = "node."  # noqa: S105 - not a secret
 #: In place of a node's name: a service beside the witnesses, which reports about all nodes.

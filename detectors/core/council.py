@@ -22,6 +22,7 @@ from detectors.core.state import ClusterState, JobState
 from detectors.core.thresholds import HINDSIGHT, LIVE
 from outrider.config.policy import Policy
 from outrider.fleet import Fleet
+from outrider.formats import check_format
 from outrider.incidents import (
     OPEN,
     Action,
@@ -548,13 +549,14 @@ class Council:
 
     def restore(self, state: CouncilState) -> None:
         """Read what `snapshot` returned. All valid votes must follow before the first `advance`."""
+        version = state.get("version", 1)
+        check_format(version, STATE_VERSION, "the council's state in the ledger")
         self.store.restore(state["incidents"])
         self.store.past = dict.fromkeys(state.get("past", ()))
         self.recovery.restore(state["recovery"])
         self.repairs.wanted = msgspec.convert(state.get("repairs", {}), dict[str, WantedRepair])
         standing = state.get("standstills", {})
         self.standstills.jobs = msgspec.convert(standing, dict[str, StandingJob])
-        version = state.get("version", 1)
         if version < 2:
             self.store.correct_states()
         if version < 3:

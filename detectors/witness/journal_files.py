@@ -19,6 +19,7 @@ import msgspec
 
 from detectors.witness.journal_lines import FORMAT, line_end, read_lines, trace_lines
 from outrider.errors import InputError
+from outrider.formats import check_format
 from outrider.signals import Signal, encode_json
 from outrider.wire import UNREADABLE
 
@@ -60,8 +61,7 @@ class JournalFile:
             header = msgspec.json.decode(fleet.pop("journal", b"{}"), type=FileHeader)
         except UNREADABLE:  # cut off by a crash
             return {}, FileHeader()
-        if header.format > FORMAT:
-            raise InputError("was written by a later release of Outrider", file=str(self.path))
+        check_format(header.format, FORMAT, str(self.path))
         return fleet, header
 
     def lines(self) -> Iterator[bytes]:

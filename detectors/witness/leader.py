@@ -39,6 +39,7 @@ from detectors.witness.views import read_view
 from outrider.clock import Clock
 from outrider.config.policy import Policy
 from outrider.fleet import Fleet
+from outrider.formats import LaterFormatError
 from outrider.incidents import (
     Action,
     ActionResult,
@@ -249,6 +250,8 @@ class Leader:
         self.commits = 0
         self.conflicts = 0
         self.errors = 0
+        #: Why the state of the last leader cannot be taken over; empty: it can.
+        self.refusal = ""
         self.counts = DecisionCounts()
         self._ledger = ledger
         self._engine = engine
@@ -332,6 +335,11 @@ class Leader:
                     log.warning("ledger_unreachable", error=str(error))
                     self._step_down()
                     await asyncio.sleep(LOOK_SECONDS)
+                except LaterFormatError as error:
+                    self.refusal = str(error)
+                    log.error("cannot_lead", error=self.refusal)
+                    await self._resign()
+                    await asyncio.sleep(self._lease_seconds)  # an upgraded witness goes first
                 except Exception:  # a bug: the next term starts from what is durable
                     self.errors += 1
                     log.exception("core_error", kind="council")
@@ -432,6 +440,7 @@ class Leader:
         self._in_force = stored_commands(stored)
         self._signals = {f"recent {at}": one for at, one in enumerate(self._recent.all())}
         self._council = council
+        self.refusal = ""
         log.info("leads", term=self.term, fence=fence, restored=state.council is not None)
 
     def _clock_fence(self) -> int:

@@ -48,6 +48,7 @@ from detectors.witness.order_board import OrderBoard
 from detectors.witness.power import PowerProbes
 from detectors.witness.recent_state import RecentState
 from detectors.witness.routine_queue import RoutineQueue
+from detectors.witness.state_folder import mark_format
 from detectors.witness.views import (
     CouncilView,
     OutOfService,
@@ -324,6 +325,7 @@ class Witness:
         Raises:
             OutriderError: a port or the ledger is not available.
         """
+        mark_format(Path(self.section.state_dir) / self.member.name)
         async with contextlib.AsyncExitStack() as stack:
             await self.ledger.open()
             stack.push_async_callback(self.ledger.close)
@@ -650,6 +652,8 @@ class Witness:
             found.append(f"acknowledged signals are not kept on disk: {self.store.error}")
         if self.commands.error:
             found.append(f"pause and revocations are not kept on disk: {self.commands.error}")
+        if self.leader.refusal:
+            found.append(f"this witness cannot lead: {self.leader.refusal}")
         found += self.ledger.warnings()
         found += self.routine.warnings()
         found += self.retention.warnings()

@@ -14,12 +14,14 @@ import msgspec
 
 from outrider.config.paths import SitePath
 from outrider.credentials import (
+    CREDENTIAL_FORMAT,
     EVERY_NODE,
     AgentCredential,
     NodeCredential,
     issue_credential,
 )
 from outrider.errors import InputError
+from outrider.formats import check_format, marked_format
 
 
 class Team(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -224,6 +226,7 @@ def read_credentials(path: Path) -> tuple[NodeCredential, ...]:
     """
     found = []
     for number, line in enumerate(read_private_lines(path), 1):
+        check_format(marked_format(line), CREDENTIAL_FORMAT, f"{path}:{number}")
         try:
             found.append(NodeCredential.from_line(line))
         except ValueError:

@@ -13,9 +13,11 @@ from outrider.config.detection import DetectionSection
 from outrider.config.loader import load_sections
 from outrider.config.paths import resolve_paths
 from outrider.config.policy import Policy, PolicySection
+from outrider.formats import refusal
 from outrider.timeout_order import SiteTimeouts
 
 S = TypeVar("S", bound=msgspec.Struct)
+FORMAT = 1
 
 
 class SiteSection(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -26,6 +28,12 @@ class SiteSection(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fiel
     #: What Outrider does on a confirmed fault: `observe` records it, `advise` also notifies
     #: operators and acts after their approval, `act` acts within the limits of `[policy]`.
     mode: Literal["observe", "advise", "act"] = "observe"
+    #: Format of this file. A release refuses a file with a higher number than it knows.
+    format: int = FORMAT
+
+    def __post_init__(self) -> None:
+        if reason := refusal(self.format, FORMAT):
+            raise ValueError(f"this file {reason}")
 
 
 class Config:

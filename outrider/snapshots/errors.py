@@ -29,3 +29,7 @@ class DifferentStateError(SnapshotError):
 
 class RestoreError(OutriderError):
     """There are snapshots, but they cannot be used here, or all are damaged."""
+
+
+class LaterReleaseError(SnapshotError, RestoreError):
+    """A later release has written into the job's folder: nothing is restored or removed."""

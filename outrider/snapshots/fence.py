@@ -20,11 +20,13 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Final
 
+from outrider.formats import refusal
 from outrider.snapshots import files
 from outrider.snapshots.digest import seal, unseal
-from outrider.snapshots.errors import SnapshotError, StaleFenceError
+from outrider.snapshots.errors import LaterReleaseError, SnapshotError, StaleFenceError
 from outrider.snapshots.layout import FENCE, FENCE_COPY, MANIFEST, job_folder, step_folders
 
+FORMAT: Final = 1
 #: What reading a damaged JSON file raises.
 DAMAGE_ERRORS: Final = (ValueError, KeyError, TypeError, OverflowError, RecursionError)
 
@@ -51,7 +53,7 @@ def read_fence(root: Path | str, job: str) -> FenceRecord:
     """Return the job's fence; 0 if none was ever raised.
 
     Raises:
-        SnapshotError: the storage cannot be read.
+        SnapshotError: the storage cannot be read, or the file is of a later release.
     """
     folder = job_folder(root, job)
     records: list[FenceRecord] = []
@@ -60,7 +62,7 @@ def read_fence(root: Path | str, job: str) -> FenceRecord:
     missing = ""
     for path in (folder / FENCE, folder / FENCE_COPY):
         try:
-            records.append(_parse(path.read_bytes(), job))
+            records.append(_parse(path, job))
         except FileNotFoundError:
             missing = missing or f"{path}: missing"
         except (IsADirectoryError, *DAMAGE_ERRORS):
@@ -85,12 +87,14 @@ def read_fence(root: Path | str, job: str) -> FenceRecord:
     )
 
 
-def _parse(text: bytes, job: str) -> FenceRecord:
+def _parse(path: Path, job: str) -> FenceRecord:
     """Read one copy of the record. Raises one of `DAMAGE_ERRORS`, also for another job's."""
-    body, sealed = unseal(text)
+    body, sealed = unseal(path.read_bytes())
     table = json.loads(body)
     if not isinstance(table, dict) or not (sealed or table.keys() == {"fence", "sets"}):
         raise ValueError("damaged")
+    if reason := refusal(table.get("format", 1), FORMAT):
+        raise LaterReleaseError(f"{path}: {reason}")
     if table.get("job", job) != job:
         raise ValueError("another job's")
     sets = frozenset((int(step), int(fence)) for step, fence in table["sets"])
@@ -133,7 +137,7 @@ def raise_fence(root: Path | str, job: str, fence: int) -> FenceRecord:
         if old.fence == fence and not old.damage:
             return old
         sets = frozenset(key for key in _committed(folder) if old.admits(*key))
-        body = {"fence": fence, "job": job, "sets": sorted(sets, reverse=True)}
+        body = {"fence": fence, "format": FORMAT, "job": job, "sets": sorted(sets, reverse=True)}
         text = seal((json.dumps(body) + "\n").encode())
         for name in (FENCE_COPY, FENCE):
             if (folder / name).is_dir():  # no file can replace it, and its contents are not ours

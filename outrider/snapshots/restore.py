@@ -9,10 +9,12 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final, NamedTuple
 
+from outrider.formats import refusal
 from outrider.snapshots.digest import unseal
-from outrider.snapshots.errors import RestoreError, SnapshotError
+from outrider.snapshots.errors import LaterReleaseError, RestoreError, SnapshotError
 from outrider.snapshots.fence import DAMAGE_ERRORS, FenceRecord, read_fence
 from outrider.snapshots.layout import (
+    FORMAT_VERSION,
     FORMATS_READ,
     MANIFEST,
     job_folder,
@@ -83,9 +85,14 @@ def usable_sets(root: Path | str, job: str, *, slot: int | None = None) -> Snaps
     """Return the committed snapshots that the job's fence admits.
 
     Without a readable fence every committed snapshot is admitted. For `slot`, see `read_set`.
+
+    Raises:
+        LaterReleaseError: the fence or a snapshot is of a later release.
     """
     try:
         record = read_fence(root, job)
+    except LaterReleaseError:
+        raise
     except SnapshotError as error:
         record = FenceRecord(damage=f"{error}: every complete snapshot is trusted")
     sets = []
@@ -167,7 +174,7 @@ def why_unfit(saved: Mapping[str, object], here: Mapping[str, object]) -> str:
 
 
 def read_set(step: int, folder: Path, job: str, *, slot: int | None = None) -> SnapshotSet:
-    """Read the MANIFEST in a step's folder. Raises one of `MANIFEST_ERRORS`.
+    """Read the MANIFEST in a step's folder. Raises `MANIFEST_ERRORS` or LaterReleaseError.
 
     With `slot`, the result may know only that slot and the one whose shard it loads. Damage
     elsewhere in the MANIFEST is then not seen, so one rank of a job should read all of it.
@@ -177,6 +184,8 @@ def read_set(step: int, folder: Path, job: str, *, slot: int | None = None) -> S
         return SnapshotSet(step=step, fence=part["fence"], folder=folder, manifest=part)
     body, sealed = unseal((folder / MANIFEST).read_bytes())
     table = json.loads(body)
+    if sealed and (reason := refusal(table["format"], FORMAT_VERSION)):
+        raise LaterReleaseError(f"{folder / MANIFEST}: {reason}")
     if table["format"] not in FORMATS_READ:
         raise ValueError(f"format {table['format']} is not supported (only {FORMATS_READ})")
     if missing := Manifest.__required_keys__ - table.keys():

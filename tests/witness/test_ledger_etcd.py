@@ -22,10 +22,12 @@ from detectors.witness.ledger.protocol import (
     Commit,
     Control,
     LedgerError,
+    LedgerReplacedError,
     OrderTo,
 )
 from outrider.config.ledger import LedgerSection
 from outrider.config.security import write_secret
+from outrider.formats import LaterFormatError
 from outrider.incidents import VoteDetails
 from outrider.wire import Order
 
@@ -419,3 +421,12 @@ async def test_a_refused_compaction_does_not_cost_the_lease(
     monkeypatch.setattr("detectors.witness.ledger.etcd.REVISIONS_KEPT", 0)
     assert await ledger.acquire("leader", "w1") and await ledger.acquire("leader", "w1")
     assert refused
+
+
+async def test_an_entry_of_a_later_format_stops_the_reader(ledger: EtcdLedger) -> None:
+    await ledger._etcd.transact([], [put(ledger._key("log", "later"), b"format=2 ...")])
+    with pytest.raises(LedgerReplacedError, match="has format 2"):
+        for _ in range(100):
+            await ledger.changed(0.1)
+    with pytest.raises(LaterFormatError, match="has format 2"):
+        await EtcdLedger(ledger._section).open()

@@ -11,6 +11,7 @@ from detectors.core.council import Council
 from detectors.witness.leader import stored_commands
 from detectors.witness.ledger.protocol import Control
 from outrider.config.policy import Policy
+from outrider.formats import LaterFormatError
 from outrider.incidents import ActionResult, OperatorEvent, ResultDetail, Verdict, Vote, VoteDetails
 from outrider.signals import Signal
 
@@ -53,6 +54,12 @@ async def test_a_lasting_command_that_ends_without_a_leader_ends(
     await office.turn()
     assert commands(office) == [(ends, key)]
     assert [entry.who for entry in await office.ledger.audit()] == ["bob", "ann"]
+
+
+def test_the_state_of_a_later_release_is_refused() -> None:
+    council = Council(FLEET, Policy(), ["w1"])
+    with pytest.raises(LaterFormatError, match="the council's state in the ledger: has format 99"):
+        council.restore({**council.snapshot(), "version": 99})
 
 
 async def test_a_new_leader_does_not_repeat_a_lasting_command(office: Office) -> None:

@@ -48,6 +48,7 @@ from detectors.witness.ledger.protocol import (
 from outrider.config.ledger import LedgerSection
 from outrider.config.security import read_private_lines, read_secrets
 from outrider.errors import InputError
+from outrider.formats import LaterFormatError
 from outrider.incidents import ActionResult, ResultDetail, Vote, WitnessView
 from outrider.wire import JsonObject, Order
 
@@ -87,7 +88,7 @@ class EtcdLedger:
         await self._etcd.open()
         try:
             await self._follower.start()
-        except LedgerError:
+        except (LedgerError, LaterFormatError):
             await self._etcd.close()
             raise
 
@@ -114,7 +115,7 @@ class EtcdLedger:
         if count := self._follower.replica.refused_entries:
             found.append(
                 f"{count} entries in etcd were ignored: they are forged, their writer has another"
-                " [ledger] key_file or version, or etcd was emptied while they were on their way"
+                " [ledger] key_file, or etcd was emptied while they were on their way"
             )
         return found
 

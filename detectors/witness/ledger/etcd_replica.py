@@ -35,11 +35,14 @@ from detectors.witness.ledger.protocol import (
 )
 from detectors.witness.ledger.statements import prepare, raise_order_numbers, start_boot
 from outrider.config.ledger import LedgerSection
+from outrider.formats import LaterFormatError, check_format, marked_format
 from outrider.incidents import ResultDetail, Vote, WitnessView
 from outrider.wire import UNREADABLE
 
 log = structlog.get_logger()
 
+#: Of entries and the base. Those of a later format begin with `outrider.formats.MARK`.
+FORMAT: Final = 1
 #: Order numbers reserved for each revision.
 ORDERS_AN_ENTRY: Final = 100_000
 #: Outcomes of entries kept for their writers.
@@ -207,6 +210,10 @@ def unpack(value: bytes) -> Entry:
     return _decoder.decode(zlib.decompress(value))
 
 
+def _check_format(value: bytes, name: str) -> None:
+    check_format(marked_format(value[:20].decode("latin-1")), FORMAT, f"etcd: {name}")
+
+
 def pack_vote(vote: Vote | WitnessView, now: float) -> bytes:
     """Return a vote with its writer's clock, so that a reader can convert its times."""
     return _encoder.encode((now, msgspec.Raw(statements.encode_vote(vote))))
@@ -267,12 +274,13 @@ class Replica:
         self.database.close()
 
     def apply(self, key: str, value: bytes, revision: int) -> None:
-        """Apply one entry of the log and keep its outcome for the writer."""
+        """Apply an entry of the log, and keep its outcome. Raises LaterFormatError."""
         if key in self._outcomes:  # written a second time
             return
+        _check_format(value, key)
         try:
             entry = unpack(value)
-        except (zlib.error, *UNREADABLE):  # of another version: every replica skips it
+        except (zlib.error, *UNREADABLE):  # forged or damaged: every replica skips it
             self.refused_entries += 1
             return
         self.entries += 1
@@ -335,7 +343,9 @@ class Replica:
 
     def load(self, whole: bytes) -> None:
         """Read what another process's `dump` returned, and convert its times to this machine."""
+        _check_format(whole, "the base")
         self.database.deserialize(zlib.decompress(whole))
+        check_format(statements.version_of(self.database), statements.VERSION, "etcd: the base")
         start_boot(self.database)
 
     def _run(self, entry: Entry, revision: int) -> Any:
@@ -404,7 +414,8 @@ class Follower:
         self._seals = seals
         #: The newest write that was applied: an etcd that does not know it is another one.
         self._newest: Pair | None = None
-        self._is_replaced = False
+        #: Why this process has to start again; empty: it need not.
+        self._outdated = ""
 
     async def start(self) -> None:
         """Read everything, then follow. Raise LedgerError if etcd cannot be reached."""
@@ -425,8 +436,8 @@ class Follower:
     async def changed(self, timeout_seconds: float) -> bool:
         """Wait until anything changes. Return False after the timeout."""
         has_changed = await wait_and_clear(self._changed, timeout_seconds)
-        if self._is_replaced:
-            raise LedgerReplacedError("etcd was emptied or restored from a backup: starting again")
+        if self._outdated:
+            raise LedgerReplacedError(self._outdated)
         return has_changed
 
     def database(self) -> sqlite3.Connection:
@@ -448,12 +459,18 @@ class Follower:
             ) from None
 
     async def follow(self) -> None:
-        """Apply changes as they come, until cancelled."""
+        """Apply changes as they come, until cancelled or until this process has to start again."""
+        try:
+            await self._follow_until_replaced()
+            self._outdated = "etcd was emptied or restored from a backup: starting again"
+        except LaterFormatError as error:
+            self._outdated = str(error)
+        self._changed.set()
+
+    async def _follow_until_replaced(self) -> None:
         while True:
             try:
                 if self._newest is not None and not await self._etcd.has_written(self._newest):
-                    self._is_replaced = True
-                    self._changed.set()
                     return
                 async for pairs in self._etcd.watch(self._prefix, self.replica.revision + 1):
                     for pair in pairs:

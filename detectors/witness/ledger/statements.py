@@ -187,6 +187,11 @@ def start_boot(database: sqlite3.Connection) -> None:
     database.execute("UPDATE controls SET until = ? + seconds WHERE seconds IS NOT NULL", (now,))
 
 
+def version_of(database: sqlite3.Connection) -> int:
+    """Return the version of a ledger's tables."""
+    return int(_meta(database, "version") or 1)
+
+
 def _meta(database: sqlite3.Connection, name: str) -> str | None:
     row = database.execute("SELECT value FROM meta WHERE name = ?", (name,)).fetchone()
     return row[0] if row else None
