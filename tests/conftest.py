@@ -48,6 +48,23 @@ def pytest_collection_modifyitems(items):
     )
 
 
+#: Agents see all processes of the machine, and these files use the same names of nodes and jobs.
+SLURM_SITES = {"test_fault_to_repair_real.py", "test_ordinary_week_real.py"}
+
+
+@pytest.hookimpl(optionalhook=True)
+def pytest_xdist_make_scheduler(config, log):
+    """Give each file to one worker, and all of `SLURM_SITES` to the same."""
+    from xdist.scheduler import LoadFileScheduling
+
+    class Scheduling(LoadFileScheduling):
+        def _split_scope(self, nodeid):
+            file = super()._split_scope(nodeid)
+            return "Slurm sites" if Path(file).name in SLURM_SITES else file
+
+    return Scheduling(config, log) if config.getoption("dist") == "loadfile" else None
+
+
 def pytest_addoption(parser):
     parser.addoption(
         "--strict-skips", action="store_true", help="fail a test that skips unexpectedly"

@@ -8,6 +8,7 @@ disk is never overwritten, nor is the newest copy otherwise.
 
 import contextlib
 import json
+import sys
 import threading
 import time
 from collections.abc import Callable
@@ -392,9 +393,8 @@ class Copier:
 
     def note_stall(self) -> None:
         """Doubt the steps that a device ends from now on, in a job that has collectives."""
-        import torch.distributed as dist
-
-        if dist.is_available() and dist.is_initialized():
+        dist = sys.modules.get("torch.distributed")  # a script need not use torch
+        if dist is not None and dist.is_available() and dist.is_initialized():
             with contextlib.suppress(SnapshotError):  # nothing is copied from a broken device
                 self.steps.note_stall(self._progress.in_flight)
 

@@ -78,6 +78,7 @@ def test_a_rank_that_ends_during_the_restart_is_a_fault_at_once(site: SlurmSite)
     assert sorted(one.subject.rank for one in site.confirmed()) == [1, 2]
     assert site.restarts(number) == 2
     assert_protected(site, number, 3)
+    assert "error in monitoring" not in (site.folder / "log" / f"llm-{number}.out").read_text()
 
 
 def test_a_nan_loss_is_an_incident_that_hides_no_other(site: SlurmSite) -> None:
