@@ -107,12 +107,13 @@ $(VENV)/.dev: requirements/dev.txt requirements/frameworks.txt $(VENV)/.drills
 	@touch $@
 
 # Pin exact versions from the lower bounds in pyproject.toml; torch is installed separately.
+# The images get the versions that the tests run with.
 requirements: env-dev
-	$(BIN)/uv pip compile -q --no-header --no-annotate --group agent-image -o requirements/agent.txt
-	$(BIN)/uv pip compile -q --no-header --no-annotate --extra notify pyproject.toml -o requirements/witness.txt
-	$(BIN)/uv pip compile -q --no-header --no-annotate --extra drills --extra dcgm pyproject.toml -o requirements/drills.txt
 	$(BIN)/uv pip compile -q --no-header --no-annotate --no-emit-package torch --group dev --extra drills --extra dcgm --extra notify pyproject.toml -o requirements/dev.txt
 	sed -i -E '/^(nvidia|cuda|triton)/d' requirements/dev.txt  # torch's own, installed with it
+	$(BIN)/uv pip compile -q --no-header --no-annotate --group agent-image -c requirements/dev.txt -o requirements/agent.txt
+	$(BIN)/uv pip compile -q --no-header --no-annotate --extra notify pyproject.toml -c requirements/dev.txt -o requirements/witness.txt
+	$(BIN)/uv pip compile -q --no-header --no-annotate --extra drills --extra dcgm pyproject.toml -c requirements/dev.txt -o requirements/drills.txt
 	$(BIN)/uv pip compile -q --no-header --no-annotate --group grafana-build -o requirements/grafana.txt
 
 clean:
