@@ -82,18 +82,23 @@ def _is_plain(step: Signal) -> bool:
     return step.rank is not None and step.text is None and step.gpu is None
 
 
-def _summary(run: list[Signal]) -> Signal:
-    first = run[0]
-    if len(run) == 1:
-        return first
+def columns(run: list[Signal]) -> dict[str, dict[str, Any]]:
+    """Return the values of `data` that are the `same` in all signals, and those of `each`."""
     same = {}
     each = {}
-    for key, value in first.data.items():
-        values = [step.data[key] for step in run]
+    for key, value in run[0].data.items():
+        values = [signal.data[key] for signal in run]
         if values.count(value) == len(run):
             same[key] = value
         else:
             each[key] = values
+    return {"same": same, "each": each}
+
+
+def _summary(run: list[Signal]) -> Signal:
+    first = run[0]
+    if len(run) == 1:
+        return first
     return Signal(
         t=first.t,
         kind=STEPS,
@@ -101,7 +106,7 @@ def _summary(run: list[Signal]) -> Signal:
         job=first.job,
         source=first.source,
         value=first.value,
-        data={"ranks": [step.rank for step in run], "same": same, "each": each},
+        data={"ranks": [step.rank for step in run], **columns(run)},
     )
 
 

@@ -11,7 +11,8 @@ from collections.abc import Callable, Hashable
 from dataclasses import dataclass, field
 from typing import Final
 
-from outrider.signals import NUMBER, Signal
+from outrider import restart_summaries
+from outrider.signals import NUMBER, Signal, encode_batch
 from outrider.step_summaries import is_routine, summarize, topics
 
 #: Readings of a collector are sent at least this often, for the console's charts, seconds.
@@ -33,6 +34,10 @@ USUAL_THROTTLE: Final = "sw_power_cap"
 #: Keys of a reading that are 0, empty or absent for a healthy GPU.
 SIGNS: Final = ("recovery_action", "fabric", "error")
 GPUS_MAX: Final = 128
+#: What ranks report at a restart waits this long for the node's other ranks, seconds, and until the
+#: loop's next turn. Only signals up to this size wait, so that a summary fits into a batch.
+EXPECTED_SECONDS: Final = 0.1
+EXPECTED_BYTES_MAX: Final = 1024
 
 
 @dataclass(slots=True)
@@ -57,7 +62,7 @@ class OutgoingSignals:
 
     Args:
         send: gets each signal that is to be sent.
-        reads_summaries: returns whether the witnesses read summaries of steps.
+        reads_summaries: returns whether the witnesses read summaries.
         slow_ratio: `gpu_slow_ratio` of the site.
     """
 
@@ -71,6 +76,7 @@ class OutgoingSignals:
         self._reads_summaries = reads_summaries
         self._clock_share = min(1.0, slow_ratio + CLOCK_MARGIN)
         self._steps: list[Signal] = []
+        self._of_restart: list[Signal] = []
         self._readings: dict[str | None, _Readings] = {}
         #: Job -> until when its next step is expected.
         self._expected: dict[str | None, float] = {}
@@ -80,14 +86,39 @@ class OutgoingSignals:
         if signal.kind == "gpu_state":
             self._readings.setdefault(signal.source, _Readings()).new.append(signal)
         elif signal.kind == "step" and signal.source == "page" and is_routine(signal):
+            self._send_of_restart()
             self._steps.append(signal)
         else:
             self._send_steps()
-            self._send(signal)
+            if self._may_wait(signal):
+                self._of_restart.append(signal)
+            else:
+                self._send_of_restart()
+                self._send(signal)
+
+    def _may_wait(self, signal: Signal) -> bool:
+        return (
+            restart_summaries.is_expected(signal)
+            and len(encode_batch([signal])) <= EXPECTED_BYTES_MAX
+            and self._reads_summaries()
+        )
+
+    def _send_of_restart(self) -> None:
+        if self._of_restart:
+            held, self._of_restart = self._of_restart, []
+            for signal in restart_summaries.summarize(held) if self._reads_summaries() else held:
+                self._send(signal)
+
+    def close(self, now: float) -> None:
+        """Send what waits for other ranks, too."""
+        self._send_of_restart()
+        self.flush(now)
 
     def flush(self, now: float) -> None:
         """Send what belongs together; call it before the agent's loop waits."""
         self._send_steps()
+        if self._of_restart and now - self._of_restart[0].t >= EXPECTED_SECONDS:
+            self._send_of_restart()
         for readings in self._readings.values():
             if readings.new:
                 self._sort(readings, now)

@@ -305,7 +305,7 @@ class Agent:
 
     def _close(self) -> None:
         self.log.info("agent ends")
-        self.outgoing.flush(self.loop.clock.monotonic())
+        self.outgoing.close(self.loop.clock.monotonic())
         self._check_spool()
         for link in self.links:
             link.stop()

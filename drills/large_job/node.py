@@ -173,6 +173,11 @@ class EmulatedNode:
         for sender in self.senders:
             sender.send()
 
+    def send_all(self) -> None:
+        """Send what waits for the node's other ranks, as the agent does a moment later."""
+        self._outgoing.close(time.monotonic())
+        self._flush()
+
     def every_second(self) -> None:
         """Do what agent and launcher do by the clock."""
         now = time.monotonic()

@@ -69,7 +69,7 @@ class LargeJob:
 
     async def _acknowledged(self) -> None:
         senders = [one for node in self._site.nodes for one in node.senders]
-        await asyncio.sleep(0)  # what was emitted in this turn reaches the spools
+        await spread(self._site.nodes, REPORT_SECONDS, EmulatedNode.send_all)
         for sender in senders:
             sender.mark()
         await self._wait(lambda: all(one.has_delivered for one in senders), "no signals were taken")

@@ -1,7 +1,7 @@
 """Routes for agents: `POST /v1/signals` and `GET /v1/orders` (docs/reference/contracts.md)."""
 
 from collections import Counter, OrderedDict
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 
 import msgspec
 from aiohttp import web
@@ -12,7 +12,7 @@ from detectors.witness.job_descriptions import BatchDecoder
 from detectors.witness.node_rights import NodeRights
 from detectors.witness.order_board import OrderBoard
 from detectors.witness.routine_queue import RoutineQueue
-from outrider import step_summaries
+from outrider import restart_summaries, step_summaries
 from outrider.clock import Clock
 from outrider.credentials import NAME_MAX
 from outrider.signals import Signal
@@ -79,15 +79,13 @@ class SignalIntake:
         fresh = []
         last = None
         signals = self._decoder.decode(body)
-        for signal in signals:
-            if signal.kind == step_summaries.STEPS:
-                step_summaries.check(signal)
-        for signal in signals:
+        parts = [_parts_of(signal) for signal in signals]  # a refusal must leave no trace
+        for signal, own in zip(signals, parts, strict=True):
             last = signal.id or last
             if self._is_duplicate(signal.id, credential):
                 self.counts["duplicate"] += 1
             else:
-                fresh.append(_on_our_clock(signal, now, sent, boot))
+                fresh += [_on_our_clock(one, now, sent, boot) for one in own]
         self.counts["taken"] += len(fresh)
         return fresh, last
 
@@ -104,6 +102,15 @@ class SignalIntake:
         if len(self._last) > self._senders_max:
             self._last.popitem(last=False)
         return False
+
+
+def _parts_of(signal: Signal) -> Sequence[Signal]:
+    """Return the signals of a restart's summary; one of steps stays whole until it is judged."""
+    if signal.kind == restart_summaries.RANKS:
+        return restart_summaries.expand(signal)
+    if signal.kind == step_summaries.STEPS:
+        step_summaries.check(signal)
+    return (signal,)
 
 
 def _sender(name: str | None, credential: str | None) -> str | None:
@@ -249,6 +256,8 @@ def add_routes(
             signals, last = intake.decode(body, now, sent, boot, sender)
         except (ValueError, *UNREADABLE) as error:
             raise Refusal(400, "format", f"not a batch of signals: {error}") from None
+        if sender is not None:  # what summaries have added counts for the next batch
+            node_rates.allows(sender, max(0, len(signals) - _batch_length(body)), now)
         for signal in signals:
             if signal.kind == step_summaries.STEPS and sender is not None:
                 node_rates.allows(sender, len(signal.data["ranks"]) - 1, now)  # for the next batch

@@ -1,0 +1,76 @@
+"""What a node's ranks report at a restart reaches a witness whole and in its order."""
+
+import msgspec
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from collectors.agent.outgoing import EXPECTED_SECONDS, OutgoingSignals
+from detectors.witness.api.agents import SignalIntake
+from detectors.witness.api.turns import has_fault
+from outrider.restart_summaries import RANKS, expand
+from outrider.signals import Signal, encode_batch
+
+FORMS = [
+    ("process_exit", -9, {"reason": "cancelled"}),
+    ("process_exit", 1, {}),
+    ("phase", "init", {"progress": 0}),
+    ("snapshot", 7, {"state": "restored"}),
+    ("snapshot", 7, {"state": "failed"}),
+]
+
+
+def event(form, rank, t=1.0):
+    kind, value, data = FORMS[form]
+    subject = {"node": "n1", "job": "j", "rank": rank, "process": 100 + rank}
+    return Signal(t=t, kind=kind, value=value, data={**data, "slot": rank}, **subject)
+
+
+def agent(reads_summaries=True):
+    sent = []
+    return OutgoingSignals(sent.append, lambda: reads_summaries, 0.9), sent
+
+
+@given(st.lists(st.tuples(st.sampled_from([0, 0, 0, 1, 2, 2, 3, 3, 4]), st.integers(0, 7))))
+def test_a_witness_gets_what_it_would_without_summaries(events):
+    received = []
+    for reads_summaries in (True, False):
+        outgoing, sent = agent(reads_summaries)
+        for number, (form, rank) in enumerate(events):
+            outgoing.add(event(form, rank, t=number / 64))
+        outgoing.close(9.0)
+        received.append(SignalIntake(9).decode(encode_batch(sent), 50.0, 9.0, None)[0])
+    assert received[0] == received[1]
+    assert len(received[0]) == len(events)
+
+
+def test_ranks_that_end_one_after_another_share_a_signal_and_a_fault_does_not_wait():
+    outgoing, sent = agent()
+    for rank in range(8):
+        outgoing.add(event(0, rank, t=rank / 1000))
+        outgoing.flush(rank / 1000)
+    assert sent == []
+    outgoing.flush(EXPECTED_SECONDS)
+    assert [one.kind for one in sent] == [RANKS] and not has_fault(encode_batch(sent))
+    outgoing.add(event(1, 0))
+    assert len(sent) == 2 and has_fault(encode_batch(sent))
+
+
+def test_a_repeated_summary_is_dropped_and_its_parts_have_their_own_ids():
+    outgoing, sent = agent()
+    for rank in range(3):
+        outgoing.add(event(3, rank))
+    outgoing.close(1.0)
+    body = encode_batch([msgspec.structs.replace(sent[0], id="n1/boot/1/5")])
+    intake = SignalIntake(9)
+    signals, last = intake.decode(body, 2.0, 1.0, "boot")
+    assert len({one.id for one in signals}) == 3 and last == "n1/boot/1/5"
+    assert intake.decode(body, 2.0, 1.0, "boot") == ([], last)
+
+
+@pytest.mark.parametrize("wrong", [{"kind": "xid"}, {"times": []}, {"each": {"slot": [1, 2]}}])
+def test_a_malformed_summary_is_refused(wrong):
+    data = {"kind": "phase", "ranks": [1], "times": [0], "processes": [1], "same": {}, "each": {}}
+    assert expand(Signal(t=0.0, kind=RANKS, data=data))
+    with pytest.raises(msgspec.ValidationError):
+        expand(Signal(t=0.0, kind=RANKS, data=data | wrong))
