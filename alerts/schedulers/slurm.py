@@ -347,9 +347,11 @@ class SlurmScheduler:
             raise SchedulerError(reason, "not_supported", again=False)
         try:
             await self._api.command("hold" if "PENDING" in job.states else "requeuehold", number)
-        except SchedulerError:
-            # Slurm may have requeued it in between.
+        except SchedulerError as error:
+            # Slurm may have requeued it in between, or a person may have cancelled it.
             job = await self._api.job(job.job_id)
+            if error.code == "job_over" and job.states & {*ENDED, "COMPLETING"}:
+                return job
             if not _is_requeued(job):
                 raise
             if not job.held:
