@@ -650,7 +650,7 @@ groups:
           cluster: "cluster"
           source: "rules"
         annotations:
-          summary: "One rank is always slower than the others.{{ range $k, $v := $labels }}{{ if eq $k \"node\" }} node {{ $v }}{{ end }}{{ if eq $k \"gpu\" }} gpu {{ $v }}{{ end }}{{ if eq $k \"nic\" }} nic {{ $v }}{{ end }}{{ if eq $k \"switch\" }} switch {{ $v }}{{ end }}{{ if eq $k \"job\" }} job {{ $v }}{{ end }}{{ end }}"
+          summary: "A rank is always slower than its equals, or the whole job has slowed down.{{ range $k, $v := $labels }}{{ if eq $k \"node\" }} node {{ $v }}{{ end }}{{ if eq $k \"gpu\" }} gpu {{ $v }}{{ end }}{{ if eq $k \"nic\" }} nic {{ $v }}{{ end }}{{ if eq $k \"switch\" }} switch {{ $v }}{{ end }}{{ if eq $k \"job\" }} job {{ $v }}{{ end }}{{ end }}"
           description: "Outrider confirmed job.straggler. Response: page. Repair: investigate. Evidence and actions: `outrider incidents`."
           runbook: "outrider explain job.straggler"
       - alert: "OutriderJobOom"
@@ -706,7 +706,7 @@ groups:
           cluster: "cluster"
           source: "rules"
         annotations:
-          summary: "The loss jumped far above its previous values.{{ range $k, $v := $labels }}{{ if eq $k \"node\" }} node {{ $v }}{{ end }}{{ if eq $k \"gpu\" }} gpu {{ $v }}{{ end }}{{ if eq $k \"nic\" }} nic {{ $v }}{{ end }}{{ if eq $k \"switch\" }} switch {{ $v }}{{ end }}{{ if eq $k \"job\" }} job {{ $v }}{{ end }}{{ end }}"
+          summary: "The loss is far above its previous values.{{ range $k, $v := $labels }}{{ if eq $k \"node\" }} node {{ $v }}{{ end }}{{ if eq $k \"gpu\" }} gpu {{ $v }}{{ end }}{{ if eq $k \"nic\" }} nic {{ $v }}{{ end }}{{ if eq $k \"switch\" }} switch {{ $v }}{{ end }}{{ if eq $k \"job\" }} job {{ $v }}{{ end }}{{ end }}"
           description: "Outrider confirmed job.loss_spike. Response: watch. Repair: fix_app. Evidence and actions: `outrider incidents`."
           runbook: "outrider explain job.loss_spike"
       - alert: "OutriderJobLossStagnant"
@@ -720,7 +720,7 @@ groups:
           cluster: "cluster"
           source: "rules"
         annotations:
-          summary: "The loss does not change at all.{{ range $k, $v := $labels }}{{ if eq $k \"node\" }} node {{ $v }}{{ end }}{{ if eq $k \"gpu\" }} gpu {{ $v }}{{ end }}{{ if eq $k \"nic\" }} nic {{ $v }}{{ end }}{{ if eq $k \"switch\" }} switch {{ $v }}{{ end }}{{ if eq $k \"job\" }} job {{ $v }}{{ end }}{{ end }}"
+          summary: "The job makes steps, but the model does not learn.{{ range $k, $v := $labels }}{{ if eq $k \"node\" }} node {{ $v }}{{ end }}{{ if eq $k \"gpu\" }} gpu {{ $v }}{{ end }}{{ if eq $k \"nic\" }} nic {{ $v }}{{ end }}{{ if eq $k \"switch\" }} switch {{ $v }}{{ end }}{{ if eq $k \"job\" }} job {{ $v }}{{ end }}{{ end }}"
           description: "Outrider confirmed job.loss_stagnant. Response: page. Repair: fix_app. Evidence and actions: `outrider incidents`."
           runbook: "outrider explain job.loss_stagnant"
       - alert: "OutriderJobDataloaderStall"
