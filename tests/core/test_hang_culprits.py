@@ -160,6 +160,21 @@ def test_a_host_that_waits_for_its_device_between_steps_is_not_loading(outside, 
     ]
 
 
+def test_a_host_that_stays_between_steps_is_named_where_all_stacks_look_alike() -> None:
+    cluster = standing()
+    cluster.run(3)
+    for rank in range(4):
+        data = {"situation": "stalled", "open_step": None if rank == 2 else cluster.step}
+        cluster.signal("phase", job="j1", value="train", rank=rank, data=data)
+        places = [{"ranks": [rank], "activity": "unknown"}]
+        cluster.signal("stacks", node=f"n{rank + 1}", job="j1", data={"places": places})
+    cluster.run(30)
+    assert [(one.fault, one.subject.rank) for one in cluster.changes("confirmed")] == [
+        ("job.hang", 2)
+    ]
+    assert "quarantine" not in actions(cluster)
+
+
 @pytest.mark.parametrize(("node", "fault"), [(None, "job.dataloader_stall"), ("n5", "job.hang")])
 def test_all_ranks_in_their_loaders_if_their_own_nodes_say_so(node: str | None, fault: str) -> None:
     cluster = standing()

@@ -47,7 +47,7 @@ place.mkdir(exist_ok=True)
 for step in range(100000):
     if (out / f"load-hangs.{rank}").exists():
         (out / f"load-hangs.{rank}").unlink()
-        time.sleep(3600)
+        exec(compile("def next_batch(): time.sleep(3600)\\nnext_batch()", "dataset.py", "exec"))
     with run.step():
         spoiled = (out / f"nan.{os.environ['SLURM_JOB_ID']}").exists()
         run.report(loss=float("nan") if spoiled else 1 + 1 / (step + 1))

@@ -156,6 +156,9 @@ class Culprits:
         elif len(loading := positions.ranks_in("data")) > LOADING_PART * state.size:
             charge.fault, charge.culprit, charge.code = "job.dataloader_stall", "data", "in_data"
             charge.text += f"; {name_ranks(loading)} wait for data"
+        elif outside := self._busy_outside_steps():
+            text = f"{name_ranks(outside)} stayed between two steps while the others are in one"
+            self._name(charge, outside, "laggard", text)
         elif positions.lacks_timing():
             charge.text += (
                 "; all hosts have queued what their devices wait in: with "
@@ -187,14 +190,17 @@ class Culprits:
         ranks = _in_data(self.state)
         if ranks:
             return ranks if len(ranks) <= LOADING_PART * self.state.size else []
-        # A script loads its data between two steps, without any call that says so. But it also
-        # waits for its device there, and rank 0 logs and saves.
-        positions = self.positions
-        return [
-            rank
-            for rank in _between_steps(self.state)
-            if rank and positions.activity(rank) is None and not positions.is_waiting(rank)
-        ]
+        # A script loads its data between two steps, without any call that says so.
+        outside = self._busy_outside_steps()
+        return [rank for rank in outside if self.positions.activity(rank) in (None, "data")]
+
+    def _busy_outside_steps(self) -> list[int]:
+        """Return the few ranks that are between two steps, and are not known to wait there.
+
+        Rank 0 is left out: it reads the loss there, and so waits for its device.
+        """
+        outside = _between_steps(self.state)
+        return [rank for rank in outside if rank and not self.positions.is_waiting(rank)]
 
 
 def _between_steps(state: JobState) -> list[int]:
