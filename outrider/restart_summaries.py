@@ -27,7 +27,7 @@ class _Columns(msgspec.Struct, gc=False):
     each: Annotated[dict[str, list[Any]], msgspec.Meta(max_length=64)]
 
     def __post_init__(self) -> None:
-        own = (self.times, self.processes, *self.each.values())
+        own: list[list[Any]] = [self.times, self.processes, *self.each.values()]
         if any(len(values) != len(self.ranks) for values in own):
             raise ValueError("a summary needs one value for each rank")
 
