@@ -18,11 +18,12 @@ from drills.cluster.settings import free_members, make_secrets, watch_settings
 pytestmark = pytest.mark.real
 SHELL = [sys.executable, "-m", "outrider.cli.shell"]
 WORLD = 4
-#: A rank: attaches as in docs/sdk.md, steps, and records its identity.
+#: A rank: attaches, steps, and records its identity. Only its environment matters here, so it is
+#: spared the seconds that torch takes to load.
 SCRIPT = """
-import os, pathlib, time, torch, outrider
-model = torch.nn.Linear(2, 2)
-run = outrider.attach(model=model, optimizer=torch.optim.SGD(model.parameters(), lr=0.1))
+import os, pathlib, sys, time, outrider
+sys.modules["torch"] = None
+run = outrider.attach()
 pathlib.Path(os.environ["OUT"], f"{run.place.rank}.{run.place.attempt}.{os.getpid()}").touch()
 while True:
     with run.step():
@@ -113,7 +114,7 @@ collectors = {{ processes = true }}
             assert time.monotonic() < end, (
                 f"the condition was not met in time; {self.ask('status')}\n{logs}"
             )
-            time.sleep(0.2)
+            time.sleep(0.5)
         return found
 
     def socket_of(self, node: str) -> Path:

@@ -1,5 +1,6 @@
 """Run one attempt of a training in a forked process, which a test may kill for real."""
 
+import gc
 import json
 import logging
 import os
@@ -38,6 +39,7 @@ def start(folder: Path, train, number=1, copies="", arguments=(), **variables):
         warnings.simplefilter("ignore")
         if not (pid := os.fork()):
             try:
+                gc.freeze()  # a collection would copy the memory of the whole test run
                 signal.alarm(120)
                 signal.set_wakeup_fd(-1)
                 torch.set_num_threads(1)
