@@ -20,7 +20,7 @@ from collectors.agent.lost_ranks import LostRankWriter, WrittenSnapshot
 from collectors.agent.partner import PartnerCopies
 from collectors.agent.slots import RankIdentity, Slot, SlotTable
 from collectors.agent.snapshot_progress import SnapshotProgress
-from collectors.runtime.pidfd import open_pidfd, process_start_ticks, read_exit_code
+from collectors.runtime.pidfd import open_pidfd, process_start_ticks, process_state, read_exit_code
 from collectors.runtime.types import ChangeFilter, LocalRank
 from outrider.sdk.cells import FIGURES, Command, SideCell, TrainerCell
 from outrider.signals import Signal, SignalData, is_writing
@@ -39,6 +39,8 @@ MEMBERSHIP_CHECK_SECONDS = 10.0
 #: A launcher is the parent and knows the exit code for certain; the kernel's report waits this long
 #: for it.
 LAUNCHER_SECONDS = 0.3
+#: A rank that an earlier agent has left tries to connect again twice within this time.
+RECONNECT_SECONDS = 5.0
 #: Stop orders remembered for ranks that connect late.
 STOPS_REMEMBERED = 64
 #: Exits remembered, so that none is reported twice.
@@ -305,6 +307,27 @@ class RankManager:
             slot.ended |= slot.rank.job not in running
         for slot in slots:
             self._track(slot)
+        self._loop.call_at(self._loop.clock.monotonic() + RECONNECT_SECONDS, self._report_unseen)
+
+    def _report_unseen(self) -> None:
+        """Report ranks whose steps this agent cannot see as idle, or they would seem to hang.
+
+        One that is stopped, or sleeps in the kernel, cannot connect because it does hang.
+        """
+        for slot in self.table:
+            rank = slot.rank
+            if slot.is_unseen and not slot.ended and process_state(rank.pid) in ("R", "S"):
+                self._emit(
+                    Signal(
+                        t=self._loop.clock.monotonic(),
+                        kind="phase",
+                        value="idle",
+                        source="agent",
+                        text="not watched: the rank has not connected to the restarted agent",
+                        data=_start_and_slot(rank),
+                        **self._subject(rank.job, rank.rank),
+                    )
+                )
 
     def local(self) -> list[LocalRank]:
         """Return the ranks that are running on this node."""
@@ -445,6 +468,7 @@ class RankManager:
             return
         if id(slot) not in self._reporters:
             self._track(slot)
+        slot.is_unseen = False
         answer = {
             "ok": True,
             "node": self._node,

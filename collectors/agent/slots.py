@@ -198,6 +198,7 @@ class Slot:
     `ended`: its process has exited; the memory stays, so that the copy can still be read.
     `finished`: it had said farewell by then. Its user can still change the page later.
     `has_no_room`: its memory could not be reserved, so the rank may ask again for less.
+    `is_unseen`: the rank writes to a page that this agent cannot read, until it connects again.
     `previous`: the copy area of the attempt before, until this rank has finished a step.
     `progress`: a link to the page, for programs of the agent's own user.
     """
@@ -215,6 +216,7 @@ class Slot:
         self.finished = False
         self.reserved = False
         self.has_no_room = False
+        self.is_unseen = False
         self._removed = removed
         self._page = -1
         self._memory: mmap.mmap | None = None
@@ -312,6 +314,8 @@ class Slot:
         if adopted and (earlier := _find_page(self.rank.pid, self._page)) is not None:
             os.close(self._page)
             self._page = earlier
+        else:
+            self.is_unseen = adopted
         self._memory = mmap.mmap(self._page, progress_page.PAGE_BYTES)
         self.progress.unlink(missing_ok=True)
         self.progress.symlink_to(f"/proc/{os.readlink('/proc/self')}/fd/{self._page}")

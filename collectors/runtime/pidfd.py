@@ -29,6 +29,15 @@ def process_start_ticks(pid: int) -> int:
         return 0
 
 
+def process_state(pid: int) -> str:
+    """Return the letter of a process's state; empty: no such process."""
+    try:
+        stat = Path(f"/proc/{pid}/stat").read_text(errors="replace")
+    except OSError:
+        return ""
+    return stat.rpartition(") ")[2][:1]
+
+
 def open_pidfd(pid: int, start_ticks: int) -> int | None:
     """Return a pidfd of the process that started at `start_ticks`; None if it has exited."""
     try:

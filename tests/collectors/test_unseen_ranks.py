@@ -1,0 +1,48 @@
+"""An agent that is restarted and cannot see a rank's steps does not let the rank seem to hang."""
+
+import os
+import signal
+import subprocess
+from unittest.mock import Mock
+
+import pytest
+
+from collectors.agent.ranks import RankManager
+from collectors.agent.slots import RankIdentity, SlotTable
+from collectors.runtime.pidfd import process_start_ticks
+from outrider.clock import ManualClock
+
+
+@pytest.mark.parametrize(
+    ("what", "phases"), [("runs on", ["idle"]), ("connects", []), ("is stopped", [])]
+)
+def test_only_a_running_rank_that_does_not_connect_is_idle(tmp_path, what, phases):
+    with subprocess.Popen(["cat"], stdin=subprocess.PIPE) as process:
+        ticks = process_start_ticks(process.pid)
+        rank = RankIdentity(job="j", slot=0, rank=0, boot="b", pid=process.pid, start_ticks=ticks)
+        SlotTable(tmp_path, "b").assign(rank, lambda *_: None)
+        sent = []
+        loop = Mock(clock=ManualClock(0.0), post=lambda call: call())
+        ranks = RankManager(
+            loop=loop,
+            node="n1",
+            boot="b",
+            table=SlotTable(tmp_path, "b"),
+            emit=sent.append,
+            step_seconds=0.0,
+            launchers=lambda: 0,
+            partner=Mock(resolve=str),
+            on_change=Mock(),
+        )
+        ranks.adopt()
+        if what == "connects":
+            (slot,) = ranks.table
+            slot.reserved = True
+            ranks.on_rank_hello(rank, Mock())
+        elif what == "is stopped":
+            process.send_signal(signal.SIGSTOP)
+            os.waitid(os.P_PID, process.pid, os.WSTOPPED)
+        _, later = loop.call_at.call_args.args
+        later()
+        process.kill()
+    assert [one.value for one in sent if one.kind == "phase"] == phases
