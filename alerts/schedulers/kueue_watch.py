@@ -155,7 +155,9 @@ class KueueWatch:
             source="kueue",
             text=f"Kueue evicted {workload.name}: {state.evicted}{kind}",
             id=signal_id("kueue", workload.uid, 0, _unix_seconds(state.evicted_at)),
-            data={"attempt": attempt, "reason": state.intended_stop},
+            # Without an attempt: `outrider run` makes several in one start, and no later one runs
+            # while the Workload is evicted.
+            data={"reason": state.intended_stop},
         )
         if not await self._report([signal]):
             reason = "no majority of the witnesses received the report of an eviction"

@@ -193,7 +193,7 @@ async def test_reports_intended_eviction_once_and_others_never(watch, reason, wo
     for _ in range(3):
         await made.once(FOLDER, 1.0)
     assert [(one.kind, one.job, one.data) for one in received.signals] == (
-        [("process_exit", "j1", {"attempt": 1, "reason": word})] if word else []
+        [("process_exit", "j1", {"reason": word})] if word else []
     )
 
 
@@ -208,7 +208,7 @@ async def test_numbers_next_attempt_after_eviction(watch, start) -> None:
     assert kube.placed() == ["n1", "n2", "n3"]
     kube.evict("Preempted")
     await made.once(FOLDER, 1.0)
-    assert [one.data["attempt"] for one in received.signals] == [1, 2]
+    assert kube.maps["outrider-ranks-j1"]["data"]["OUTRIDER_ATTEMPT"] == "3"
     numbers = [int(one.id.rpartition("/")[2]) for one in received.signals]
     assert numbers == sorted(set(numbers)), (
         "a witness drops what it has seen, and takes what is new"
