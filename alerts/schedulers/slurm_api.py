@@ -345,10 +345,13 @@ def parse_node(record: JsonObject) -> SlurmNode:
     The state is a word with `state_flags`, or a list of words.
     """
     partitions = record.get("partitions") or ()
+    states = _states(record.get("state")) | _states(record.get("state_flags"))
+    # Slurm 24.11 goes on showing the reason of a node that was resumed.
+    has_reason = any(state.startswith(("DRAIN", "DOWN", "FAIL")) for state in states)
     return SlurmNode(
         name=str(record.get("name")),
-        states=_states(record.get("state")) | _states(record.get("state_flags")),
-        reason=str(record.get("reason") or ""),
+        states=states,
+        reason=str(record.get("reason") or "") if has_reason else "",
         partitions=tuple(partitions) if isinstance(partitions, list) else (str(partitions),),
     )
 

@@ -2,6 +2,7 @@
 
 import asyncio
 import os
+import re
 import secrets
 import shlex
 import shutil
@@ -55,6 +56,13 @@ PartitionName=train Nodes=ALL Default=YES State=UP
 """
 
 
+def slurm_major_version() -> int:
+    """Return 22 for Slurm 22.05."""
+    shown = subprocess.run(["slurmd", "-V"], capture_output=True, text=True, check=False).stdout
+    found = re.search(r"(\d+)\.\d+", shown)
+    return int(found[1]) if found else 0
+
+
 def write_slurm_files(folder: Path, address: str, more: str) -> list[str]:
     """Write the files of a Slurm cluster on this machine, and return the command line of munged.
 
@@ -67,6 +75,8 @@ def write_slurm_files(folder: Path, address: str, more: str) -> list[str]:
     host = socket.gethostname().partition(".")[0]
     text = _CONFIGURATION.format(folder=folder, host=host, address=address, more=more)
     (folder / "slurm.conf").write_text(text)
+    if slurm_major_version() >= 24:  # its slurmd would ask systemd for control groups
+        (folder / "cgroup.conf").write_text("CgroupPlugin=disabled\n")
     (folder / "munge.key").touch(mode=0o600)
     (folder / "munge.key").write_bytes(secrets.token_bytes(64))
     return [

@@ -13,7 +13,7 @@ import alerts.sender
 from alerts.schedulers.base import SchedulerError, SchedulerSender
 from alerts.schedulers.kube_api import KubeApi
 from alerts.schedulers.slurm import SlurmScheduler
-from alerts.schedulers.slurm_api import RestApi, ScontrolApi
+from alerts.schedulers.slurm_api import RestApi, ScontrolApi, parse_node
 from outrider.config.alerts import SpareCheck
 from outrider.config.targets import KubernetesTarget, SlurmTarget
 
@@ -154,3 +154,11 @@ async def test_an_empty_json_answer_is_confirmed_without_json(tmp_path, message,
     with pytest.raises(SchedulerError) as caught:
         await ScontrolApi(SlurmTarget(name="s", scontrol=str(program))).job(3)
     assert caught.value.code == code
+
+
+@pytest.mark.parametrize(
+    ("state", "reason"),
+    [(["IDLE"], ""), ("IDLE+NOT_RESPONDING", ""), (["MIXED", "DRAIN"], "NHC"), ("DOWN*", "NHC")],
+)
+def test_the_reason_of_a_resumed_node_is_not_read(state: object, reason: str) -> None:
+    assert parse_node({"name": "n1", "state": state, "reason": "NHC"}).reason == reason

@@ -46,7 +46,8 @@ def tool(name: str) -> str:
 def run(*command: str, cwd: Path) -> str:
     done = subprocess.run(command, cwd=cwd, capture_output=True, text=True, timeout=120)
     assert done.returncode == 0, done.stdout + done.stderr
-    return done.stdout
+    lines = done.stdout.splitlines(keepends=True)
+    return "".join(line for line in lines if "UTF-8 strict mode enabled" not in line)
 
 
 @pytest.fixture

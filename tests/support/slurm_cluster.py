@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from drills.drill.slurm import write_slurm_files
+from drills.drill.slurm import slurm_major_version, write_slurm_files
 
 PROGRAMS = ("slurmctld", "slurmd", "slurmrestd", "scontrol", "sbatch", "munged")
 
@@ -99,7 +99,7 @@ class SlurmCluster:
             "-a",
             "rest_auth/jwt",
             "-s",
-            "openapi/v0.0.38",
+            "openapi/slurmctld" if slurm_major_version() >= 24 else "openapi/v0.0.38",
             f"127.0.0.1:{self._rest_port}",
         )
         self._until(self._rest_listens, "slurmrestd")
