@@ -14,11 +14,13 @@ import signal
 import subprocess
 import sys
 import time
+import tomllib
 from pathlib import Path
 from types import FrameType
 from typing import Any, Final
 
 import click
+import msgspec
 
 from outrider import pod_api
 from outrider.cli.options import config_option, require_config
@@ -27,6 +29,7 @@ from outrider.config.site import Config, read_config
 from outrider.config.witness import Member, WitnessSection
 from outrider.credentials import NodeCredential
 from outrider.errors import InputError
+from outrider.fleet import Fleet, Node
 from outrider.topology.discovered import to_toml
 from outrider.topology.sources import kubernetes
 from outrider.wire import JsonObject
@@ -36,6 +39,8 @@ START_SECONDS: Final = 120.0
 RETRY_SECONDS: Final = 2.0
 #: How long a service may take to end, seconds.
 END_SECONDS: Final = 20.0
+#: Nodes with this label and the value `true` are the fleet's spares.
+SPARE_LABEL: Final = "outrider.dev/spare"
 
 
 def read_nodes(selector: str, node: str) -> JsonObject:
@@ -114,13 +119,37 @@ def write_configuration(base: Path, out: Path, nodes: JsonObject) -> bool:
     fleet = kubernetes.read(nodes, "the Kubernetes API").to_fleet()
     if not fleet.nodes:
         raise InputError("no node of the cluster matches", key="--selector")
+    before = out.read_text(encoding="utf-8") if out.exists() else ""
+    fleet = msgspec.structs.replace(
+        fleet, nodes=_with_lost_gpus(fleet, before), spares=_spares(nodes)
+    )
     content = f"{text.rstrip()}\n\n{to_toml(fleet)}"
-    if out.exists() and out.read_text(encoding="utf-8") == content:
+    if before == content:
         return False
     part = out.with_suffix(".part")
     part.write_text(content, encoding="utf-8")
     part.replace(out)
     return True
+
+
+def _spares(nodes: JsonObject) -> tuple[str, ...]:
+    metadata = (item["metadata"] for item in nodes["items"])
+    return tuple(
+        one["name"] for one in metadata if (one.get("labels") or {}).get(SPARE_LABEL) == "true"
+    )
+
+
+def _with_lost_gpus(fleet: Fleet, before: str) -> tuple[Node, ...]:
+    """Return the nodes with at least as many GPUs as in the configuration before.
+
+    A node's capacity drops when it loses a GPU, and while its device plugin starts again.
+    """
+    known = tomllib.loads(before[max(0, before.rfind("\n[fleet]\n")) :]).get("fleet", {})
+    gpus = {one["node"]: one.get("gpus", 0) for one in known.get("nodes", ())}
+    return tuple(
+        msgspec.structs.replace(one, gpus=max(one.gpus, gpus.get(one.node, 0)))
+        for one in fleet.nodes
+    )
 
 
 @click.command("in-cluster", context_settings={"allow_interspersed_args": False})

@@ -5,6 +5,7 @@ import subprocess
 import sys
 import threading
 import time
+import tomllib
 from collections.abc import Iterator
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
@@ -94,6 +95,30 @@ def test_missing_rights_are_named(api: NodesApi) -> None:
     api.status = 403
     with pytest.raises(InputError, match=r"403.*`get` and `list` on nodes"):
         in_cluster.read_nodes("", "")
+
+
+def listed(gpus: int, **labels: dict[str, str]) -> dict:
+    status = {"capacity": {"nvidia.com/gpu": str(gpus)}}
+    metadata = [{"name": name, "labels": its} for name, its in labels.items()]
+    return {"items": [{"metadata": one, "status": status} for one in metadata]}
+
+
+def test_lower_capacity_is_no_change_and_a_higher_one_is(tmp_path: Path) -> None:
+    base, out = tmp_path / "base.toml", tmp_path / "out.toml"
+    base.write_text('[site]\nname = "k"\n')
+    changes = [in_cluster.write_configuration(base, out, listed(n, n0={})) for n in (0, 8, 7, 0, 8)]
+    assert changes == [True, True, False, False, False]
+    assert tomllib.loads(out.read_text())["fleet"]["nodes"][0]["gpus"] == 8
+
+
+def test_labelled_nodes_are_spares(tmp_path: Path) -> None:
+    base, out = tmp_path / "base.toml", tmp_path / "out.toml"
+    base.write_text('[site]\nname = "k"\n')
+    label = "outrider.dev/spare"
+    in_cluster.write_configuration(
+        base, out, listed(8, n0={}, n1={label: "true"}, n2={label: "no"})
+    )
+    assert tomllib.loads(out.read_text())["fleet"]["spares"] == ["n1"]
 
 
 @pytest.mark.real
