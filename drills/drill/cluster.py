@@ -96,12 +96,7 @@ class DrillCluster:
         environment = os.environ | site.environment() | self.scheduler.environment
         command = [*OUTRIDER, "up", "--config", str(site.config_path())]
         self._up = await start(command, site.folder / "logs" / "up.log", env=environment)
-        token = site.secret("operator").read_text().strip()
-        self._http = aiohttp.ClientSession(
-            headers={"authorization": f"Bearer {token}"},
-            timeout=aiohttp.ClientTimeout(total=2),
-            trust_env=False,
-        )
+        self._open_session()
         if self.relayed_node is not None:
             await self._open_relays(self.relayed_node)
         await until(self._witnesses_up, "the witnesses are not up")
@@ -109,6 +104,14 @@ class DrillCluster:
             await node.start_agent()
         for node in self.nodes.values():
             await until(node.has_agent, f"the agent of {node.name} is not up")
+
+    def _open_session(self) -> None:
+        token = self.site.secret("operator").read_text().strip()
+        self._http = aiohttp.ClientSession(
+            headers={"authorization": f"Bearer {token}"},
+            timeout=aiohttp.ClientTimeout(total=2),
+            trust_env=False,
+        )
 
     async def _open_relays(self, node: str) -> None:
         hub = self.site.network.hub_address()
@@ -177,8 +180,8 @@ class DrillCluster:
     def rank_pid(self, rank: int) -> int:
         """Return a rank's pid; raises DrillError if it does not run."""
         for one in self.ranks:
-            if one.rank == rank and one.pid in self.nodes[one.node].pids():
-                return one.pid
+            if one.rank == rank and (pid := self.nodes[one.node].find_rank(one.pid)):
+                return pid
         raise DrillError(f"rank {rank} does not run")
 
     def exit_status(self) -> int | None:

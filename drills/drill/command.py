@@ -25,6 +25,7 @@ from drills.drill.assumptions import Assumption, check_assumptions
 from drills.drill.campaign.command import (
     CampaignReport,
     CampaignSettings,
+    prepare_campaign,
     print_report,
     run_campaign,
 )
@@ -103,8 +104,9 @@ class DrillSettings:
 )
 @click.option(
     "--scheduler",
-    type=click.Choice(["local", "slurm"]),
-    help="With --campaign: slurm starts a Slurm cluster of its own for the job.  [default: local]",
+    type=click.Choice(["local", "slurm", "kubernetes"]),
+    help="With --campaign: slurm and kubernetes start a cluster of their own for the job.  "
+    "[default: local]",
 )
 @click.option(
     "--hang-limit",
@@ -231,7 +233,7 @@ def drill(
                 kinds=faults,
                 resume=resume,
                 hang_seconds=hang_limit or HANG_SECONDS,
-                slurm=scheduler == "slurm",
+                scheduler=scheduler or "local",
                 picture=picture,
                 job=job,
             ),
@@ -281,6 +283,7 @@ def _run_campaign(settings: CampaignSettings, network: str, as_json: bool) -> in
         task = asyncio.current_task()
         assert task is not None
         cancel_on_interrupt(asyncio.get_running_loop(), task)
+        await prepare_campaign(settings, log)
         net, why = _open_network(network)
         log(f"network: {why}")
         return await run_campaign(settings, net, log)

@@ -7,7 +7,7 @@ import signal
 from collections.abc import Iterable, Mapping
 from pathlib import Path
 
-from drills.drill.processes import OUTRIDER, DrillError, end, start, until
+from drills.drill.processes import OUTRIDER, UP_SECONDS, DrillError, end, start, until
 from drills.drill.site import Site
 
 
@@ -23,16 +23,22 @@ class DrillNode:
 
     Attributes:
         is_lost: it needs a reboot.
+        up_seconds: longest time from its start to that of its agent.
     """
+
+    up_seconds = UP_SECONDS
 
     def __init__(self, site: Site, name: str) -> None:
         self.name = name
         self.is_lost = False
         self._site = site
-        self._index = site.nodes.index(name)
         self._programs: dict[str, asyncio.subprocess.Process] = {}
         #: Keeps the node's network namespace while nothing else runs there.
         self._holder: asyncio.subprocess.Process | None = None
+
+    @property
+    def _index(self) -> int:
+        return self._site.nodes.index(self.name)
 
     async def connect(self) -> None:
         """Give the node a network namespace on the bridge, if the site has one."""
@@ -85,6 +91,17 @@ class DrillNode:
 
     def pids(self, word: str = "") -> list[int]:
         """Return all processes of the node, or those with a word in their command line."""
+        return [
+            pid
+            for pid in self._all_pids()
+            if not word or word in read_process_file(pid, "cmdline").split("\0")
+        ]
+
+    def find_rank(self, pid: int) -> int | None:
+        """Return the pid of the rank that knows itself as `pid`; None: it does not run."""
+        return pid if pid in self.pids() else None
+
+    def _all_pids(self) -> list[int]:
         if self._holder is None:
             found = [self.pid(name) for name in self._programs if self.is_running(name)]
             for pid in found:
@@ -95,12 +112,14 @@ class DrillNode:
             others.discard(self._holder.pid)
             is_own = namespace not in ("", _namespace(os.getpid()))
             found = [pid for pid in sorted(others) if is_own and _namespace(pid) == namespace]
-        return [pid for pid in found if not word or word in _read(pid, "cmdline").split("\0")]
+        return found
 
     def is_loading(self) -> bool:
         """Return whether the launcher's warm process is busy with its imports."""
         warm = self.pids("outrider.launcher.fork_server")
-        return any(_read(pid, "stat").rpartition(") ")[2][:1] in ("R", "D") for pid in warm)
+        return any(
+            read_process_file(pid, "stat").rpartition(") ")[2][:1] in ("R", "D") for pid in warm
+        )
 
     def cut(self) -> bool:
         """Cut the link until the next reboot; return False if the node has none of its own."""
@@ -128,13 +147,14 @@ class DrillNode:
         self._site.network.mend(self._index)
         self.is_lost = False
         await self.start_agent()
-        await until(self.has_agent, f"the agent of {self.name} is not up again")
+        await until(self.has_agent, f"the agent of {self.name} is not up again", self.up_seconds)
 
     def _log(self, program: str) -> Path:
         return self._site.folder / "logs" / f"{program}-{self.name}.log"
 
 
-def _read(pid: int, name: str) -> str:
+def read_process_file(pid: int, name: str) -> str:
+    """Return a file of a process in `/proc`; empty: it has ended."""
     try:
         return Path(f"/proc/{pid}/{name}").read_text(errors="replace")
     except OSError:
@@ -142,7 +162,7 @@ def _read(pid: int, name: str) -> str:
 
 
 def _children(pid: int) -> list[int]:
-    return [int(word) for word in _read(pid, f"task/{pid}/children").split()]
+    return [int(word) for word in read_process_file(pid, f"task/{pid}/children").split()]
 
 
 def _namespace(pid: int) -> str:

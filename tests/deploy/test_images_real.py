@@ -9,13 +9,14 @@ import re
 import shutil
 import subprocess
 import sys
-import sysconfig
 from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 from cyclonedx.schema import SchemaVersion
 from cyclonedx.validation.json import JsonStrictValidator
+
+from drills.drill.campaign.pods.images import write_base
 
 pytestmark = [
     pytest.mark.real,
@@ -44,27 +45,11 @@ def shell(script: str, folder: Path, *prefix: str) -> str:
     return done.stdout
 
 
-def copy_python(base: Path) -> None:
-    python = Path(sys.executable).resolve()
-    library = Path(sysconfig.get_path("stdlib"))
-    unused = ("site-packages", "test", "idlelib", "config-*", "*.opt-?.pyc", "*tkinter*", "sitecu*")
-    shutil.copytree(library, f"{base}{library}", ignore=shutil.ignore_patterns(*unused))
-    modules = " ".join(map(str, Path(f"{base}{library}").glob("lib-dynload/*.so")))
-    shared = set(re.findall(r"\s(/\S+) \(", shell(f"ldd {python} /bin/sh {modules}", base)))
-    # What the manylinux wheels may expect of a system.
-    expected = r"=> (/\S+/lib(?:stdc\+\+|gcc_s|pthread|dl|rt)\.so\.\d+)"
-    shared |= set(re.findall(expected, shell("ldconfig -p", base)))
-    for file in (python, "/bin/sh", *shared, *Path("/usr/share/python-wheels").glob("*")):
-        Path(f"{base}{file}").parent.mkdir(parents=True, exist_ok=True)
-        shutil.copy(file, f"{base}{file}")
-    shell(f"ln -s {python} bin/python3; mkdir -m 1777 -p tmp; chmod -R a+rX .", base)
-
-
 @pytest.fixture(scope="module")
 def built(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
     """Return a folder whose buildah has the containers `agent` and `witness`."""
     folder = tmp_path_factory.mktemp("images")
-    copy_python(folder / "base")
+    write_base(folder / "base")
     pins = " ".join(f"-r {ROOT}/requirements/{part}.txt" for part in PARTS)
     script = f"""
         {sys.executable} -m pip download -q --dest wheels {pins} hatchling

@@ -242,7 +242,7 @@ class CampaignCluster(DrillCluster):
                 self.site.set_power(name, on=True)
                 await node.reboot()
             await self.scheduler.node_is_up(node)
-            await until(node.has_agent, f"the agent of {name} is not up again")
+            await until(node.has_agent, f"the agent of {name} is not up again", node.up_seconds)
         for name in WITNESSES:
             await self.witness_is_up(name)
         for name in sorted(out):

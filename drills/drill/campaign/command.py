@@ -26,6 +26,10 @@ from drills.cluster.network import Loopback, Namespaces
 from drills.drill.campaign.cluster import CampaignCluster, model_environment
 from drills.drill.campaign.kinds import KINDS, FaultKind
 from drills.drill.campaign.monitoring import find_program
+from drills.drill.campaign.pods.cluster import PodCluster
+from drills.drill.campaign.pods.images import build_images
+from drills.drill.campaign.pods.needs import NOT_IN_PODS, check_machine
+from drills.drill.campaign.pods.site import PodSite
 from drills.drill.campaign.results import (
     KindSummary,
     Outcome,
@@ -248,7 +252,7 @@ class CampaignSettings:
     seed: int
     kinds: tuple[str, ...]
     resume: bool
-    slurm: bool
+    scheduler: str
     hang_seconds: float
     picture: Path | None
     job: JobOptions
@@ -262,6 +266,7 @@ class _Plan(msgspec.Struct, frozen=True):
     kinds: list[str]
     slurm: bool = False
     job: JobOptions = JobOptions()
+    kubernetes: bool = False
 
 
 class CampaignReport(msgspec.Struct, frozen=True, kw_only=True):
@@ -289,7 +294,12 @@ class CampaignReport(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def choose_kinds(
-    names: tuple[str, ...], network: Namespaces | Loopback, disk: bool, job: JobOptions
+    names: tuple[str, ...],
+    network: Namespaces | Loopback,
+    disk: bool,
+    job: JobOptions,
+    *,
+    in_pods: bool = False,
 ) -> list[str]:
     """Return the kinds to draw from.
 
@@ -308,8 +318,12 @@ def choose_kinds(
             )
         if missing := _missing(KINDS[name], network, disk, job):
             raise InputError(f"{name} needs {missing}", key="--fault")
+        if in_pods and name in NOT_IN_PODS:
+            raise InputError(f"{name} needs {NOT_IN_PODS[name]}: not in pods", key="--fault")
     return wanted or [
-        name for name, kind in KINDS.items() if not _missing(kind, network, disk, job)
+        name
+        for name, kind in KINDS.items()
+        if not _missing(kind, network, disk, job) and not (in_pods and name in NOT_IN_PODS)
     ]
 
 
@@ -324,6 +338,15 @@ def _missing(kind: FaultKind, network: Namespaces | Loopback, disk: bool, job: J
     return kind.needs if kind.needs and find_program(kind.needs) is None else ""
 
 
+async def prepare_campaign(settings: CampaignSettings, log: Callable[[str], None]) -> None:
+    """Do what needs the machine's network, which the campaign leaves. Raises as `run_campaign`."""
+    if settings.scheduler == "kubernetes":
+        check_machine(settings.folder)
+        choose_kinds(settings.kinds, Namespaces(), True, settings.job, in_pods=True)
+        log("building the images")
+        await build_images(settings.folder / "images")
+
+
 async def run_campaign(
     settings: CampaignSettings,
     network: Namespaces | Loopback,
@@ -336,24 +359,30 @@ async def run_campaign(
         InputError: there is no such campaign to go on with.
     """
     folder = settings.folder
-    if settings.slurm and network.kind == "loopback":
-        raise InputError("slurm needs network namespaces: run as root", key="--scheduler")
-    if settings.slurm and (program := missing_program()):
+    slurm = settings.scheduler == "slurm"
+    in_pods = settings.scheduler == "kubernetes"
+    if (slurm or in_pods) and network.kind == "loopback":
+        reason = f"{settings.scheduler} needs network namespaces: run as root"
+        raise InputError(reason, key="--scheduler")
+    if slurm and (program := missing_program()):
         raise InputError(f"{program} is not installed", key="--scheduler")
-    nodes = SLURM_NODES if settings.slurm else NODES
-    site = CampaignSite(
-        folder / "campaign", network, settings.hang_seconds, nodes, slurm=settings.slurm
+    nodes = SLURM_NODES if slurm else NODES
+    site = (PodSite if in_pods else CampaignSite)(
+        folder / "campaign", network, settings.hang_seconds, nodes, slurm=slurm
     )
     # Before any other process starts, because they must all see it.
     disk = mount_disk(site.snapshots(), folder / "snapshots.ext4")
     try:
-        kinds = choose_kinds(settings.kinds, network, disk is not None, settings.job)
+        kinds = choose_kinds(
+            settings.kinds, network, disk is not None, settings.job, in_pods=in_pods
+        )
         plan = _Plan(
             settings.count,
             settings.seed,
             draw(settings.count, settings.seed, kinds),
-            settings.slurm,
+            slurm,
             settings.job,
+            in_pods,
         )
         _check_plan(folder / "plan.json", plan, settings.resume)
         if left_out := [name for name in KINDS if name not in kinds and not settings.kinds]:
@@ -396,7 +425,12 @@ async def _play(
     done = len(read_outcomes(results))
     if not read_training(site.records()).digests:
         site.prepare()
-        async with CampaignCluster(site, plan.seed, plan.job, disk) as cluster:
+        cluster = (
+            PodCluster(site, plan.seed, plan.job, disk)
+            if isinstance(site, PodSite)
+            else CampaignCluster(site, plan.seed, plan.job, disk)
+        )
+        async with cluster:
             log(f"the site is up; {len(plan.kinds) - done} faults are to come")
             await cluster.submit()
             await Campaign(cluster, plan.kinds, done, results, log).run()

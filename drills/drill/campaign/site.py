@@ -30,6 +30,7 @@ class CampaignSite(Site):
         return [*super()._port_names(), "prometheus", "alertmanager", "pager"]
 
     def prepare(self) -> None:
+        self.power_folder().mkdir(parents=True, exist_ok=True)
         for name in self.nodes:
             folder = self.folder / "nodes" / name
             folder.mkdir(parents=True, exist_ok=True)
@@ -64,9 +65,13 @@ class CampaignSite(Site):
             number = file.tell() + 1
             file.write(f"3,{number},{now},-;{text}\n")
 
+    def power_folder(self) -> Path:
+        """Return the folder with a file for each node that says whether it has power."""
+        return self.folder / "power"
+
     def set_power(self, node: str, *, on: bool) -> None:
         """Set what the site's power command says of a node."""
-        (self.folder / "nodes" / node / "power").write_text("on\n" if on else "off\n")
+        (self.power_folder() / node).write_text("on\n" if on else "off\n")
 
     def _toml(self, relay_ports: dict[str, int]) -> str:
         return self._settings(relay_ports, "")
@@ -82,18 +87,18 @@ class CampaignSite(Site):
         (self.folder / f"site-{node}.toml").write_text(text)
 
     def _settings(self, relay_ports: dict[str, int], collectors: str) -> str:
-        hub = self.network.hub_address()
         nodes = "".join(
             f'\n[[fleet.nodes]]\nnode = "{node}"\nrack = "r{index}"\naddress = '
             f'"{self.address(node)}"\n'
             for index, node in enumerate(self.nodes)
         )
         spares = ", ".join(f'"{node}"' for node in self.nodes)
-        slurm = (
-            'types = ["node.quarantine.requested", "node.release.requested", '
-            '"agent.restart.requested"]\n\n'
-            f'[[alerts.slurm]]\nname = "slurm"\nrank_map_dir = "{self.folder}/ranks"\n'
+        rules = self.rules(
+            power=str(self.power_folder()),
+            secret=str(self.secret("webhook")),
+            restarts=not self.slurm,
         )
+        slurm = f'[[alerts.slurm]]\nname = "slurm"\nrank_map_dir = "{self.folder}/ranks"\n'
         return f"""# Written by `outrider drill --campaign`.
 [site]
 name = "campaign"
@@ -111,7 +116,26 @@ copies_port = {self.ports["copies"]}
 collect = false
 collectors = {{ kmsg = true, processes = true, storage = true }}
 {collectors}
-[detection]
+[snapshots]
+root = "{self.snapshots()}"
+
+{rules}
+{slurm if self.slurm else ""}"""
+
+    def rules(self, *, power: str, secret: str, restarts: bool) -> str:
+        """Return the tables that say what the site does after a fault, wherever it runs.
+
+        Args:
+            power: `power_folder`, as the witnesses see it.
+            secret: the file with the webhooks' secret, as the deliverer sees it.
+            restarts: the receiver of webhooks restarts the job, and not a real scheduler.
+        """
+        hub = self.network.hub_address()
+        types = (
+            'types = ["node.quarantine.requested", "node.release.requested", '
+            '"agent.restart.requested"]\n'
+        )
+        return f"""[detection]
 hung_after_seconds = {self.hung_after_seconds}
 
 # A hundred faults in a quarter of an hour are no ordinary site: its limits would stop the campaign.
@@ -133,16 +157,13 @@ response = "restart"
 mode = "advise"
 
 [power]
-command = ["cat", "{self.folder}/nodes/{{node}}/power"]
-
-[snapshots]
-root = "{self.snapshots()}"
+command = ["cat", "{power}/{{node}}"]
 
 [[alerts.targets]]
 name = "scheduler"
 url = "http://{hub}:{self.ports["webhooks"]}/webhooks"
-secret_files = ["{self.secret("webhook")}"]
-{slurm if self.slurm else ""}
+secret_files = ["{secret}"]
+{"" if restarts else types}
 [[alerts.alertmanagers]]
 name = "alertmanager"
 urls = ["http://{hub}:{self.ports["alertmanager"]}"]

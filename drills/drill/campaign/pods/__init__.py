@@ -1,0 +1,1 @@
+"""A campaign in real pods: a Kubernetes cluster of its own, the Helm chart, and a Job."""

@@ -1,0 +1,91 @@
+"""The processes of a campaign in pods. Kubernetes starts those of Outrider and of the job."""
+
+import base64
+import contextlib
+import json
+import os
+import shutil
+
+from drills.cluster.disk import Disk
+from drills.drill.campaign.cluster import CampaignCluster
+from drills.drill.campaign.pods.control_plane import CLUSTER_UP_SECONDS
+from drills.drill.campaign.pods.manifests import RELEASE, WITNESS_USER, chart_values, site_objects
+from drills.drill.campaign.pods.needs import CHART
+from drills.drill.campaign.pods.node import PodNode
+from drills.drill.campaign.pods.scheduler import KubernetesJobs
+from drills.drill.campaign.pods.site import CONTROL_NODE, PodSite
+from drills.drill.processes import DrillError, until
+from drills.drill.site import WITNESSES
+from drills.job.options import JobOptions
+
+
+class PodCluster(CampaignCluster):
+    """A Kubernetes cluster with the chart installed. Use `async with`; nothing outlives it."""
+
+    site: PodSite
+    scheduler: KubernetesJobs
+
+    def __init__(self, site: PodSite, seed: int, job: JobOptions, disk: Disk | None) -> None:
+        super().__init__(site, seed, job, disk)
+        self.nodes = {name: PodNode(site, name) for name in site.nodes}
+        self.scheduler = KubernetesJobs(site, self.nodes)
+        self._control = PodNode(site, CONTROL_NODE)
+
+    async def __aexit__(self, *details: object) -> None:
+        async with contextlib.AsyncExitStack() as last:
+            last.callback(shutil.rmtree, self.site.cluster_folder(), ignore_errors=True)
+            last.push_async_callback(self.scheduler.control_plane.stop)
+            last.push_async_callback(self._control.close)
+            last.push_async_callback(super().__aexit__, *details)
+            await self._keep_events()
+
+    async def _keep_events(self) -> None:
+        """Write what Kubernetes says of its pods into the logs, if it still answers."""
+        with contextlib.suppress(DrillError):
+            words = ("get", "nodes,jobs,pods,events", "--all-namespaces", "--request-timeout=5s")
+            shown = await self.scheduler.control_plane.call("kubectl", *words)
+            (self.site.folder / "logs" / "kubernetes-events.log").write_text(shown)
+
+    async def _start(self) -> None:
+        site = self.site
+        shutil.rmtree(site.cluster_folder(), ignore_errors=True)
+        site.cluster_folder().mkdir(mode=0o700)
+        await self.monitoring.start(site.config_path())
+        await self.scheduler.start()
+        nodes = (*self.nodes.values(), self._control)
+        for node in nodes:
+            await node.connect()
+        await self.scheduler.control_plane.start()
+        for node in nodes:
+            await node.start_agent()
+        await self._install_chart()
+        self._open_session()
+        await until(self._witnesses_up, "the witnesses are not up", CLUSTER_UP_SECONDS)
+        for node in self.nodes.values():
+            await until(node.has_agent, f"the agent of {node.name} is not up", CLUSTER_UP_SECONDS)
+
+    async def _install_chart(self) -> None:
+        site = self.site
+        kubernetes = self.scheduler.control_plane
+        os.chown(site.witness_volume(), WITNESS_USER, WITNESS_USER)
+        await kubernetes.apply(site_objects(site))
+        names = [f"node/{name}" for name in (CONTROL_NODE, *site.nodes)]
+        for name in names:  # the witnesses read the nodes once, at their start
+            await kubernetes.call(
+                "kubectl", "wait", "--for=create", name, f"--timeout={CLUSTER_UP_SECONDS:g}s"
+            )
+        await kubernetes.call(
+            *("helm", "install", RELEASE, str(CHART), f"--namespace={RELEASE}", "--values=-"),
+            given=json.dumps(chart_values(site)),
+        )
+        secret = await kubernetes.get(f"/api/v1/namespaces/{RELEASE}/secrets/{RELEASE}")
+        for name in ("operator", "viewer"):
+            site.secret(name).write_bytes(base64.b64decode(secret["data"][name]))
+
+    async def _witnesses_up(self) -> bool:
+        return all([await self.ask(name, "/healthz") is not None for name in WITNESSES])
+
+    def service_pid(self, name: str) -> int:
+        for pid in self._control.pids(name):
+            return pid
+        raise DrillError(f"{name} does not run")

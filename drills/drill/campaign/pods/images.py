@@ -1,0 +1,110 @@
+"""Build the images of the project's Dockerfile without a container engine or a registry.
+
+Their base is this machine's Python with a shell, so the pods can load this machine's torch.
+"""
+
+import os
+import re
+import shutil
+import subprocess
+import sys
+import sysconfig
+from pathlib import Path
+from typing import Final
+
+from drills.drill.processes import DrillError, end, start
+
+#: The clone that this package runs from; an installed wheel has no Dockerfile and no chart.
+SOURCE: Final = Path(__file__).parents[4]
+DOCKERFILE: Final = SOURCE / "deploy" / "images" / "Dockerfile"
+PARTS: Final = ("agent", "witness")
+_TOOLS: Final = ("/bin/sh", "/bin/sleep", "/bin/cat")
+_UNUSED: Final = (
+    "site-packages",
+    "test",
+    "idlelib",
+    "config-*",
+    "*.opt-?.pyc",
+    "*tkinter*",
+    "sitecu*",
+)
+#: What the manylinux wheels may expect of a system.
+_EXPECTED: Final = r"=> (/\S+/lib(?:stdc\+\+|gcc_s|pthread|dl|rt|util)\.so\.\d+)"
+
+_BUILD: Final = """
+python=$1 dockerfile=$2 source=$3
+buildah() {
+    command buildah --storage-driver overlay --root "$PWD/store" --runroot "$PWD/run" "$@"
+}
+"$python" -m pip download -q --dest wheels hatchling \
+    -r "$source/requirements/agent.txt" -r "$source/requirements/witness.txt"
+base=$(buildah from scratch)
+buildah add "$base" base /
+buildah config --env PATH=/bin --cmd "sleep infinity" "$base"
+buildah commit --rm "$base" localhost/base:drill
+build() {
+    buildah bud -f "$dockerfile" --target "$1" -t "localhost/$1:drill" -v "$PWD/wheels:/wheels" \
+        --build-arg BASE=localhost/base:drill --build-arg INDEX="--no-index --find-links /wheels" \
+        "$source"
+}
+build agent &
+build witness
+wait $!
+for part in base agent witness; do
+    buildah push "localhost/$part:drill" "docker-archive:$part.tar:localhost/$part:drill"
+done
+"""
+
+
+def image_name(part: str) -> str:
+    """Return the name of `agent`, `witness`, or `base`, which only sleeps."""
+    return f"localhost/{part}:drill"
+
+
+def write_base(base: Path) -> None:
+    """Write a root file system with this Python, a shell, and the libraries of both."""
+    python = Path(sys.executable).resolve()
+    library = Path(sysconfig.get_path("stdlib"))
+    shutil.copytree(library, f"{base}{library}", ignore=shutil.ignore_patterns(*_UNUSED))
+    modules = map(str, Path(f"{base}{library}").glob("lib-dynload/*.so"))
+    shared = set(re.findall(r"\s(/\S+) \(", _output("ldd", str(python), *_TOOLS, *modules)))
+    shared |= set(re.findall(_EXPECTED, _output("ldconfig", "-p")))
+    for file in (python, *_TOOLS, *shared, *Path("/usr/share/python-wheels").glob("*")):
+        Path(f"{base}{file}").parent.mkdir(parents=True, exist_ok=True)
+        shutil.copy(file, f"{base}{file}")
+    (base / "bin" / "python3").symlink_to(python)
+    _output("mkdir", "-m", "1777", "-p", str(base / "tmp"))
+    _output("chmod", "-R", "a+rX", str(base))
+
+
+async def build_images(folder: Path) -> None:
+    """Write `base.tar`, `agent.tar` and `witness.tar`. It needs pip's index.
+
+    Raises:
+        DrillError: that fails.
+    """
+    work = folder / "build"
+    log = folder / "build.log"
+    shutil.rmtree(folder, ignore_errors=True)
+    try:
+        write_base(work / "base")
+        # What buildah mounts ends with its namespace.
+        words = ["unshare", "--mount", "sh", "-ec", _BUILD, "sh"]
+        words += [sys.executable, str(DOCKERFILE), str(SOURCE)]
+        environment = os.environ | {"BUILDAH_ISOLATION": "chroot", "TMPDIR": str(work)}
+        process = await start(words, log, cwd=work, env=environment)
+        try:
+            if await process.wait():
+                raise DrillError(f"the images cannot be built; see {log}")
+        finally:
+            await end(process)
+        for archive in work.glob("*.tar"):
+            archive.rename(folder / archive.name)
+    except (OSError, subprocess.SubprocessError) as error:
+        raise DrillError(f"the images cannot be built: {error}") from None
+    finally:
+        shutil.rmtree(work, ignore_errors=True)
+
+
+def _output(*words: str) -> str:
+    return subprocess.run(words, check=True, capture_output=True, text=True, timeout=60).stdout

@@ -1,0 +1,41 @@
+"""What a campaign in pods needs of the machine, and the faults that it cannot cause."""
+
+import os
+import shutil
+from pathlib import Path
+from typing import Final
+
+from drills.drill.campaign.pods.images import DOCKERFILE, SOURCE
+from drills.drill.campaign.pods.node_files import OWN_FOLDERS, cni_folder
+from outrider.errors import InputError
+
+CHART: Final = SOURCE / "deploy" / "helm" / "outrider"
+PROGRAMS: Final = (
+    *("kube-apiserver", "kube-controller-manager", "kube-scheduler", "kubelet", "kube-proxy"),
+    *("kubectl", "helm", "etcd", "coredns", "containerd", "ctr", "runc", "buildah"),
+    *("iptables", "openssl"),
+)
+#: Kind of fault -> what it needs that the chart's pods do not have.
+NOT_IN_PODS: Final = {
+    "heartbeats-repeated": "relays between agents and witnesses",
+    "heartbeats-lost": "relays between agents and witnesses",
+    "clock-step": "a clock that the drill sets",
+    "disk-hung": "a deadline of its own for a mount",
+    "maintenance": "an agent that stays down until the drill starts it",
+}
+
+
+def check_machine(folder: Path) -> None:
+    """Raise InputError, with all that is missing, unless pods can run with files in `folder`."""
+    missing = [name for name in PROGRAMS if shutil.which(name) is None]
+    if cni_folder() is None:
+        missing.append("the CNI plugins")
+    if not (DOCKERFILE.exists() and CHART.exists()):
+        missing.append("a clone of Outrider's repository to run from")
+    if os.geteuid() != 0:
+        missing.append("root")
+    if missing:
+        raise InputError(f"kubernetes needs {', '.join(missing)}", key="--scheduler")
+    for own in OWN_FOLDERS:
+        if folder.resolve().is_relative_to(own):
+            raise InputError(f"each node has its own {own}: name a folder elsewhere", key="--out")

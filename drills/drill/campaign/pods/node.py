@@ -1,0 +1,81 @@
+"""A node of the drill that is a Kubernetes node: containerd, a kubelet and kube-proxy."""
+
+import os
+import shlex
+from pathlib import Path
+
+from drills.cluster.cgroups import NodeGroups
+from drills.drill.campaign.pods.node_files import write_node_files
+from drills.drill.campaign.pods.site import CONTROL_NODE, SERVICE_RANGE, PodSite
+from drills.drill.nodes import DrillNode, read_process_file
+from drills.drill.processes import DrillError, until
+from outrider.rank_environment import RUN_DIR
+
+
+class PodNode(DrillNode):
+    """A node with its own processes, mounts and control groups. Its kubelet starts the agent."""
+
+    #: Kubernetes waits up to 50 s with a container that has ended twice, and pods are made anew.
+    up_seconds = 180.0
+
+    def __init__(self, site: PodSite, name: str) -> None:
+        super().__init__(site, name)
+        self._pod_site = site
+        self._folder = site.cluster_folder() / name
+        self._groups = NodeGroups(name)
+
+    async def connect(self) -> None:
+        site = self._pod_site
+        others = [one for one in (CONTROL_NODE, *site.nodes) if one != self.name]
+        lines = ["echo 1 > /proc/sys/net/ipv4/ip_forward"]  # of the node's network alone
+        lines += [f"ip route add {site.pod_range(one)} via {site.address(one)}" for one in others]
+        if self.name == CONTROL_NODE:  # it is in the hub's network
+            lines.append(f"ip route add {SERVICE_RANGE} dev bridge0")
+        else:
+            await super().connect()
+            lines.append(f"ip route add default via {site.network.hub_address()}")
+        await self.run("network", ["sh", "-ec", "\n".join(lines)], {})
+        if await self._programs["network"].wait():
+            raise DrillError(f"{self.name} has no routes")
+        try:
+            self._groups.create()
+        except OSError as error:
+            raise DrillError(f"{error.filename}: cannot be made: {error.strerror}") from None
+        write_node_files(site, self.name, self._folder, self._groups)
+
+    async def close(self) -> None:
+        await super().close()
+        await until(self._groups.remove, f"the processes of {self.name} do not end")
+
+    async def start_agent(self) -> None:
+        """Boot the node unless it runs."""
+        lines = [
+            f"echo $$ > {shlex.quote(str(folder / 'cgroup.procs'))}"
+            for folder in self._groups.folders
+        ]
+        lines.append(f"cd {shlex.quote(str(self._folder))}")
+        lines.append(
+            f"exec env -i PATH={shlex.quote(os.environ['PATH'])} unshare --mount --uts --ipc "
+            "--cgroup --pid --fork --kill-child --mount-proc sh boot.sh"
+        )
+        await self.run("boot", ["sh", "-ec", "\n".join(lines)], {})
+
+    def has_agent(self) -> bool:
+        return Path(f"/proc/{self.pid('boot')}/root{RUN_DIR}/{self.name}/agent.sock").exists()
+
+    def pid(self, program: str) -> int:
+        if program != "agent":
+            return super().pid(program)
+        for pid in set(self.pids("agent")) - set(self.pids("in-cluster")):
+            return pid
+        raise DrillError(f"the agent of {self.name} does not run")
+
+    def _all_pids(self) -> list[int]:
+        return self._groups.pids()
+
+    def find_rank(self, pid: int) -> int | None:
+        for one in self.pids("drills.job"):
+            lines = read_process_file(one, "status").splitlines()
+            if any(line.startswith("NSpid:") and int(line.split()[-1]) == pid for line in lines):
+                return one
+        return None

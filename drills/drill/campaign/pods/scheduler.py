@@ -1,0 +1,54 @@
+"""Real Kubernetes as the scheduler of a campaign."""
+
+import asyncio
+from collections.abc import Mapping
+
+from drills.drill.campaign.pods.control_plane import ControlPlane
+from drills.drill.campaign.pods.manifests import TRAINING, job_endpoint, job_object
+from drills.drill.campaign.pods.site import PodSite
+from drills.drill.nodes import DrillNode
+from drills.drill.processes import OUTRIDER, until
+from drills.drill.scheduler import DrillScheduler
+from drills.drill.site import JOB
+
+
+class KubernetesJobs(DrillScheduler):
+    """Submits the job as a Job. The chart's deliverer cordons nodes and restarts it."""
+
+    #: Pods end and are made anew, and each of them imports torch.
+    requeue_seconds = 60.0
+    site: PodSite
+
+    def __init__(self, site: PodSite, nodes: Mapping[str, DrillNode]) -> None:
+        super().__init__(site, nodes)
+        self.control_plane = ControlPlane(site)
+
+    async def node_is_up(self, node: DrillNode) -> None:
+        async def is_ready() -> bool:
+            found = await self.control_plane.get(f"/api/v1/nodes/{node.name}")
+            taints = {one["key"] for one in found["spec"].get("taints", ())}
+            if taints.isdisjoint(
+                {"node.kubernetes.io/not-ready", "node.kubernetes.io/unreachable"}
+            ):
+                return True
+            await asyncio.sleep(1.0)
+            return False
+
+        await until(is_ready, f"{node.name} is not ready", node.up_seconds)
+
+    async def _start_job(self) -> None:
+        words = self.launcher_command(f"--rdzv-endpoint={job_endpoint()}")
+        command = ["outrider", *words[len(OUTRIDER) :]]
+        await self.control_plane.apply([job_object(self.site, command, self.job_environment)])
+
+    async def cancel(self) -> None:
+        await self.control_plane.call(
+            *("kubectl", "delete", "job", JOB, f"--namespace={TRAINING}"),
+            *("--cascade=foreground", "--timeout=120s"),
+        )
+
+    async def answer_late(self, seconds: float) -> None:
+        await self.control_plane.stall_api_server(seconds)
+
+    async def be_down(self, seconds: float) -> None:
+        await self.control_plane.restart_api_server(seconds)
