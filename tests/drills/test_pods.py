@@ -106,7 +106,6 @@ async def test_a_kubelet_cannot_change_the_machine_and_leaves_nothing(
     monkeypatch.setenv("PATH", f"{programs}:{os.environ['PATH']}")
     site.kernel_log("n1").write_text("emulated\n")
     groups = NodeGroups("n1")
-    groups.create()
     write_node_files(site, "n1", site.cluster_folder() / "n1", groups)
     node = PodNode(site, "n1")
     log = site.folder / "logs" / "n1" / "kubelet.log"

@@ -17,12 +17,15 @@ from outrider.wire import JsonObject
 CLUSTER_UP_SECONDS: Final = 240.0
 _ETCD: Final = "http://127.0.0.1:2379"
 _NEW_KEY: Final = ("-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:prime256v1", "-nodes")
-_COREFILE: Final = """.:53 {{
+_COREFILE: Final = """cluster.local:53 {{
     bind {address}
     errors
     kubernetes cluster.local {{
-        kubeconfig {kubeconfig} drill
+        kubeconfig kubeconfig drill
     }}
+}}
+.:53 {{
+    bind {address}
     template ANY ANY . {{
         rcode NXDOMAIN
     }}
@@ -58,7 +61,7 @@ class ControlPlane:
         )
         await self._serve("kube-scheduler", *common)
         hub = self._site.network.hub_address()
-        corefile = _COREFILE.format(address=hub, kubeconfig="kubeconfig")
+        corefile = _COREFILE.format(address=hub)
         (self._folder / "Corefile").write_text(corefile)
         await self._serve("coredns", "-conf=Corefile")
 

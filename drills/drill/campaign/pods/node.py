@@ -37,18 +37,21 @@ class PodNode(DrillNode):
         await self.run("network", ["sh", "-ec", "\n".join(lines)], {})
         if await self._programs["network"].wait():
             raise DrillError(f"{self.name} has no routes")
-        try:
-            self._groups.create()
-        except OSError as error:
-            raise DrillError(f"{error.filename}: cannot be made: {error.strerror}") from None
         write_node_files(site, self.name, self._folder, self._groups)
 
-    async def close(self) -> None:
-        await super().close()
+    async def halt(self) -> None:
+        await super().halt()
+        # After a reboot a kubelet would wait for the container of each group that is left.
         await until(self._groups.remove, f"the processes of {self.name} do not end")
 
     async def start_agent(self) -> None:
         """Boot the node unless it runs."""
+        if self.is_running("boot"):
+            return
+        try:
+            self._groups.create()
+        except OSError as error:
+            raise DrillError(f"{error.filename}: cannot be made: {error.strerror}") from None
         lines = [
             f"echo $$ > {shlex.quote(str(folder / 'cgroup.procs'))}"
             for folder in self._groups.folders
