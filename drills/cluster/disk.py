@@ -33,6 +33,23 @@ def mount_disk(folder: Path, image: Path) -> "Disk | None":
     return disk
 
 
+def mount_memory(folder: Path) -> None:
+    """Mount a file system in memory that only this process and its children see.
+
+    Raises:
+        OSError, subprocess.SubprocessError: that is not possible here.
+    """
+    folder.mkdir(parents=True, exist_ok=True)
+    unshare_mounts()
+    _run("mount", "-t", "tmpfs", "-o", "mode=700", "tmpfs", str(folder))
+
+
+def unmount(folder: Path) -> None:
+    """Unmount a file system, also while processes end that use it."""
+    with contextlib.suppress(subprocess.SubprocessError):
+        _run("umount", "--lazy", str(folder))
+
+
 class Disk:
     """The file system at `folder`. `image`: the file that holds it."""
 
@@ -57,8 +74,7 @@ class Disk:
 
     def unmount(self) -> None:
         """Unmount it, also while processes end that use it."""
-        with contextlib.suppress(subprocess.SubprocessError):
-            _run("umount", "--lazy", str(self.folder))
+        unmount(self.folder)
 
     def fill(self) -> None:
         """Take all free space, without writes that would keep it busy."""

@@ -4,9 +4,9 @@ import base64
 import contextlib
 import json
 import os
-import shutil
+import subprocess
 
-from drills.cluster.disk import Disk
+from drills.cluster.disk import Disk, mount_memory, unmount
 from drills.drill.campaign.cluster import CampaignCluster
 from drills.drill.campaign.pods.control_plane import CLUSTER_UP_SECONDS
 from drills.drill.campaign.pods.manifests import RELEASE, WITNESS_USER, chart_values, site_objects
@@ -33,7 +33,7 @@ class PodCluster(CampaignCluster):
 
     async def __aexit__(self, *details: object) -> None:
         async with contextlib.AsyncExitStack() as last:
-            last.callback(shutil.rmtree, self.site.cluster_folder(), ignore_errors=True)
+            last.callback(unmount, self.site.cluster_folder())
             last.push_async_callback(self.scheduler.control_plane.stop)
             last.push_async_callback(self._control.close)
             last.push_async_callback(super().__aexit__, *details)
@@ -48,8 +48,10 @@ class PodCluster(CampaignCluster):
 
     async def _start(self) -> None:
         site = self.site
-        shutil.rmtree(site.cluster_folder(), ignore_errors=True)
-        site.cluster_folder().mkdir(mode=0o700)
+        try:  # on a disk, the nodes' images take minutes to unpack and to remove
+            mount_memory(site.cluster_folder())
+        except (OSError, subprocess.SubprocessError):
+            raise DrillError("a file system in memory cannot be mounted") from None
         await self.monitoring.start(site.config_path())
         await self.scheduler.start()
         nodes = (*self.nodes.values(), self._control)

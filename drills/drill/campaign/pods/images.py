@@ -12,6 +12,7 @@ import sysconfig
 from pathlib import Path
 from typing import Final
 
+from drills.cluster.disk import mount_memory, unmount
 from drills.drill.processes import DrillError, end, start
 
 #: The clone that this package runs from; an installed wheel has no Dockerfile and no chart.
@@ -51,7 +52,7 @@ build agent &
 build witness
 wait $!
 for part in base agent witness; do
-    buildah push "localhost/$part:drill" "docker-archive:$part.tar:localhost/$part:drill"
+    buildah push "localhost/$part:drill" "docker-archive:../$part.tar:localhost/$part:drill"
 done
 """
 
@@ -87,10 +88,9 @@ async def build_images(folder: Path) -> None:
     log = folder / "build.log"
     shutil.rmtree(folder, ignore_errors=True)
     try:
+        mount_memory(work)
         write_base(work / "base")
-        # What buildah mounts ends with its namespace.
-        words = ["unshare", "--mount", "sh", "-ec", _BUILD, "sh"]
-        words += [sys.executable, str(DOCKERFILE), str(SOURCE)]
+        words = ["sh", "-ec", _BUILD, "sh", sys.executable, str(DOCKERFILE), str(SOURCE)]
         environment = os.environ | {"BUILDAH_ISOLATION": "chroot", "TMPDIR": str(work)}
         process = await start(words, log, cwd=work, env=environment)
         try:
@@ -98,12 +98,10 @@ async def build_images(folder: Path) -> None:
                 raise DrillError(f"the images cannot be built; see {log}")
         finally:
             await end(process)
-        for archive in work.glob("*.tar"):
-            archive.rename(folder / archive.name)
     except (OSError, subprocess.SubprocessError) as error:
         raise DrillError(f"the images cannot be built: {error}") from None
     finally:
-        shutil.rmtree(work, ignore_errors=True)
+        unmount(work)
 
 
 def _output(*words: str) -> str:
