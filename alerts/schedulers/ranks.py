@@ -10,7 +10,6 @@ Three files describe the next attempt of a job:
 """
 
 import hashlib
-import os
 import re
 import shlex
 from collections.abc import Sequence
@@ -20,6 +19,7 @@ import msgspec
 
 from alerts.schedulers.base import SchedulerError
 from alerts.webhook_schema import Data
+from outrider.atomic_files import replace_file
 from outrider.incidents import Replace
 from outrider.wire import UNREADABLE
 
@@ -231,14 +231,9 @@ def write_file(path: Path, content: bytes) -> None:
     Raises:
         UnwritableError: the folder is not writable. An existing file is unchanged.
     """
-    temporary = path.with_name(f".{path.name}.{os.getpid()}")
     try:
         path.parent.mkdir(parents=True, exist_ok=True)
-        with temporary.open("wb") as file:
-            file.write(content)
-            file.flush()
-            os.fsync(file.fileno())
-        temporary.replace(path)
+        replace_file(path, content, durable=True)
     except OSError as error:
         reason = f"{error.filename or path}: cannot be written: {error.strerror}"
         raise UnwritableError(reason) from None

@@ -5,6 +5,8 @@ import os
 import time
 from pathlib import Path
 
+from outrider.atomic_files import replace_file as replace_file  # noqa: PLC0414 - for collectors
+
 #: No file in /sys or /proc that is read here is longer; bounds memory.
 BYTES_MAX = 64 << 10
 #: Below the usual limit of 1,024 open files; the kernel keeps a page for each.
@@ -92,11 +94,3 @@ def list_folder(path: Path | str) -> list[str]:
         return sorted(os.listdir(path))
     except OSError:
         return []
-
-
-def replace_file(path: Path, body: bytes, *, private: bool = False) -> None:
-    """Write a small file atomically: readers see the old content or the new one."""
-    temporary = path.with_name(path.name + ".new")
-    temporary.touch(0o600 if private else 0o666)
-    temporary.write_bytes(body)
-    temporary.replace(path)

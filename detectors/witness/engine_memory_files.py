@@ -4,7 +4,6 @@ The files are on the witness's own disk: they are there when the ledger is not, 
 """
 
 import asyncio
-import os
 import time
 from pathlib import Path
 from typing import Protocol
@@ -13,6 +12,7 @@ import msgspec
 import structlog
 
 from detectors.core.engine_memory import EngineMemory
+from outrider.atomic_files import replace_file
 from outrider.clock import Clock
 from outrider.wire import UNREADABLE
 
@@ -89,7 +89,4 @@ class EngineMemoryFiles:
 
 def _replace(path: Path, body: bytes) -> None:
     path.parent.mkdir(parents=True, exist_ok=True)
-    temporary = path.with_name(f".{path.name}.{os.getpid()}")
-    temporary.touch(0o600)
-    temporary.write_bytes(body)
-    temporary.replace(path)
+    replace_file(path, body, private=True)

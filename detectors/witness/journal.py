@@ -37,6 +37,7 @@ from detectors.witness.journal_files import (
 )
 from detectors.witness.journal_files import merge as merge  # noqa: PLC0414 - its earlier place
 from detectors.witness.journal_lines import FORMAT, LinePacker
+from outrider.atomic_files import replace_file
 from outrider.clock import Clock
 from outrider.fleet import Fleet
 from outrider.incidents import Verdict, Vote
@@ -529,16 +530,14 @@ class AcknowledgedStore:
         self._length = length + len(lines)
 
     def _write(self, text: bytes, *, append: bool) -> None:
-        path = self._path if append else self._path.with_name(f".{self._path.name}.new")
         if not append:
-            path.parent.mkdir(parents=True, exist_ok=True)
-        flags = os.O_WRONLY | (os.O_APPEND if append else os.O_CREAT | os.O_TRUNC)
-        with os.fdopen(os.open(path, flags, 0o600), "wb") as file:
+            self._path.parent.mkdir(parents=True, exist_ok=True)
+            replace_file(self._path, text, private=True, durable=True)
+            return
+        with os.fdopen(os.open(self._path, os.O_WRONLY | os.O_APPEND), "wb") as file:
             file.write(text)
             file.flush()
             os.fdatasync(file.fileno())
-        if not append:
-            path.replace(self._path)
 
 
 def _seconds(signal: Signal, name: str, default: float) -> float:

@@ -7,7 +7,6 @@ the incident's nodes, and one node's report of each step of each job.
 import asyncio
 import gzip
 import math
-import os
 from collections.abc import Iterator
 from dataclasses import dataclass
 from datetime import datetime
@@ -22,6 +21,7 @@ from detectors.witness.journal_files import FILE_SECONDS, JournalFile, closed_fi
 from detectors.witness.journal_lines import beats_line, read_lines
 from detectors.witness.ledger.protocol import Ledger, LedgerError
 from detectors.witness.recent_state import READINGS
+from outrider.atomic_files import replacing
 from outrider.config.witness import WitnessSection
 from outrider.errors import InputError
 from outrider.step_summaries import STEPS
@@ -161,13 +161,11 @@ def _write_excerpt(file: JournalFile, incidents: list[_Incident]) -> None:
     fleet, header = file.header()
     header = msgspec.structs.replace(header, incidents=tuple(one.name for one in incidents))
     nodes = frozenset[str]().union(*(one.nodes for one in incidents))
-    new = file.path.with_name(".excerpt.new")
+    path = file.path.with_name(f"excerpt.{round(file.ended * 1000)}.jsonl.gz")
     # Only for the owner: signals have texts of users' programs.
-    flags = os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC
-    with os.fdopen(os.open(new, flags, 0o600), "wb") as raw, gzip.open(raw, "wb", 6) as excerpt:
+    with replacing(path, private=True) as raw, gzip.open(raw, "wb", 6) as excerpt:
         excerpt.write(header_line(fleet, header))
         excerpt.writelines(_lines_about(nodes, file))
-    new.replace(file.path.with_name(f"excerpt.{round(file.ended * 1000)}.jsonl.gz"))
 
 
 def _lines_about(nodes: frozenset[str], file: JournalFile) -> Iterator[bytes]:

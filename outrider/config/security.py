@@ -12,6 +12,7 @@ from pathlib import Path
 
 import msgspec
 
+from outrider.atomic_files import replace_file
 from outrider.config.paths import SitePath
 from outrider.credentials import (
     CREDENTIAL_FORMAT,
@@ -277,9 +278,8 @@ def write_secret(path: Path, text: str = "") -> None:
 
 def replace_secret(path: Path, text: str) -> None:
     """Write a file with mode 0600 in place of an existing one. Raises InputError."""
-    temporary = path.with_name(f"{path.name}.{os.urandom(4).hex()}")
     try:
-        write_secret(temporary, text)
-        temporary.replace(path)
+        path.parent.mkdir(parents=True, exist_ok=True)
+        replace_file(path, text.encode("ascii"), private=True)
     except OSError as error:
         raise InputError(f"cannot be written: {error.strerror}", file=str(path)) from None

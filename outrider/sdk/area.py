@@ -20,12 +20,13 @@ import io
 import mmap
 import os
 import struct
-import tempfile
 import zlib
 from collections.abc import Iterable
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final, Literal
+
+from outrider.atomic_files import replacing
 
 MAGIC: Final = b"OUTRCOPY"
 VERSION: Final = 1
@@ -93,12 +94,9 @@ def create(path: Path | str, *, copy_bytes: int) -> None:
 
     An existing file is replaced by a new inode.
     """
-    path = Path(path)
-    descriptor, temporary = tempfile.mkstemp(dir=path.parent, prefix=path.name)
-    with os.fdopen(descriptor, "wb") as file:
+    with replacing(Path(path), private=True) as file:
         file.write(_HEADER.pack(MAGIC, VERSION, 0, copy_bytes))
         file.truncate(area_bytes(copy_bytes))
-    Path(temporary).replace(path)
 
 
 def initialize(descriptor: int, copy_bytes: int) -> None:

@@ -22,14 +22,13 @@ may see a torn cell that looks complete, so the command cell carries a CRC as we
 
 import math
 import mmap
-import os
 import struct
-import tempfile
 import zlib
 from collections.abc import Iterable
 from pathlib import Path
 from typing import Any, Final
 
+from outrider.atomic_files import replace_file
 from outrider.sdk import cells
 from outrider.sdk.area import SharedFile, map_file
 
@@ -71,11 +70,7 @@ def new_page(*, attempt: int, slot: int) -> bytearray:
 
 def create(path: Path | str, *, attempt: int, slot: int) -> None:
     """Create a page as a plain file (mode 0600), in place of an existing one."""
-    path = Path(path)
-    descriptor, temporary = tempfile.mkstemp(dir=path.parent, prefix=path.name)
-    with os.fdopen(descriptor, "wb") as file:
-        file.write(new_page(attempt=attempt, slot=slot))
-    Path(temporary).replace(path)
+    replace_file(Path(path), bytes(new_page(attempt=attempt, slot=slot)), private=True)
 
 
 def open_page(file: SharedFile) -> mmap.mmap:

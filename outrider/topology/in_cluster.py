@@ -23,6 +23,7 @@ import click
 import msgspec
 
 from outrider import pod_api
+from outrider.atomic_files import replace_file
 from outrider.cli.options import config_option, require_config
 from outrider.config.security import SecuritySection, credential_lines, replace_secret
 from outrider.config.site import Config, read_config
@@ -126,9 +127,7 @@ def write_configuration(base: Path, out: Path, nodes: JsonObject) -> bool:
     content = f"{text.rstrip()}\n\n{to_toml(fleet)}"
     if before == content:
         return False
-    part = out.with_suffix(".part")
-    part.write_text(content, encoding="utf-8")
-    part.replace(out)
+    replace_file(out, content.encode())
     return True
 
 
