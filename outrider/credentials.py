@@ -12,10 +12,10 @@ generation that is refused, so credentials issued later are valid.
 from collections import OrderedDict
 from collections.abc import Mapping
 from dataclasses import dataclass
+from hashlib import blake2s
+from hmac import compare_digest
 from typing import Final
 from urllib.parse import quote, unquote
-
-from outrider.hashes import blake2s, compare_digest
 
 #: Of a line of a file. One of a later format begins with `outrider.formats.MARK`, as no name can.
 CREDENTIAL_FORMAT: Final = 1

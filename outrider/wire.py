@@ -6,11 +6,11 @@ I/O; it needs msgspec (extra `cli`).
 """
 
 from collections.abc import Callable, Iterable
+from hashlib import blake2s
+from hmac import compare_digest
 from typing import Annotated, Any, Final, Literal
 
 import msgspec
-
-from outrider.hashes import blake2s, compare_digest
 
 #: First element of every heartbeat; another number is another format and is refused.
 HEARTBEAT_VERSION: Final = 1

@@ -6,6 +6,7 @@ on loopback, or on another address to clients with a viewer token. A scrape neve
 
 import contextlib
 import functools
+import http.server
 import ipaddress
 import math
 import socket
@@ -14,13 +15,12 @@ import threading
 import time
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Iterator
+from hmac import compare_digest
 from typing import TYPE_CHECKING, Any, Literal, NamedTuple
 
-from collectors.agent.http_messages import read_headers
 from collectors.agent.loop import EventLoop
 from outrider.errors import InputError
 from outrider.gzip_pages import accepts_gzip, to_gzip
-from outrider.hashes import compare_digest
 from outrider.metrics import METRICS
 from outrider.signals import PHASES, Signal, SignalData, as_figure
 
@@ -34,7 +34,6 @@ SCRAPES_MAX = 8
 THREADS_MAX = 4 * SCRAPES_MAX
 #: A connection is closed after this time, however slowly its request arrives.
 REQUEST_SECONDS = 5.0
-REQUEST_LINE_BYTES_MAX = 4096
 #: Jobs kept; a node runs a few at a time.
 JOBS_MAX = 64
 #: How long a job without ranks is shown: a restart takes less, and a scrape each minute sees its
@@ -52,7 +51,6 @@ _MEANS = {
     "outrider_job_learning_rate": "lr",
 }
 CONTENT_TYPE = "text/plain; version=0.0.4; charset=utf-8"
-_PHRASES = {200: "OK", 401: "Unauthorized", 404: "Not Found", 501: "Not Implemented"}
 _NOT_FINITE = {"nan": "NaN", "inf": "+Inf", "-inf": "-Inf"}
 _Reading = tuple[str, dict[str, str], float]
 
@@ -199,7 +197,7 @@ class MetricsServer:
 
 
 class _Server(socketserver.ThreadingTCPServer):
-    """Not `http.server`, which takes 1 MB on every node and looks up the host's name."""
+    """Bounds its connections. Not `http.server.HTTPServer`, which looks up the host's name."""
 
     allow_reuse_address = True
     daemon_threads = True
@@ -273,31 +271,31 @@ class _Server(socketserver.ThreadingTCPServer):
 def _handler(page: MetricsPage, tokens: tuple[str, ...]) -> type[socketserver.StreamRequestHandler]:
     allowed = [f"Bearer {token}".encode() for token in tokens]
 
-    class Handler(socketserver.StreamRequestHandler):
+    class Handler(http.server.BaseHTTPRequestHandler):
         timeout = REQUEST_SECONDS
 
-        def handle(self) -> None:
-            method, target, _ = self.rfile.readline(REQUEST_LINE_BYTES_MAX).split()
-            headers = read_headers(self.rfile)
-            given = headers.get(b"authorization", b"")
+        def do_GET(self) -> None:
+            given = self.headers.get("Authorization", "").encode("latin-1")
             if allowed and not any(compare_digest(given, one) for one in allowed):
-                self._reply(401, b"a viewer's token is needed\n", "text/plain")
-            elif method != b"GET":
-                self._reply(501, b"the method is GET\n", "text/plain")
-            elif target.partition(b"?")[0] != b"/metrics":
-                self._reply(404, b"the page is /metrics\n", "text/plain")
-            elif accepts_gzip(headers.get(b"accept-encoding", b"").decode("latin-1")):
-                self._reply(200, to_gzip(page.render()), CONTENT_TYPE, "Content-Encoding: gzip\r\n")
+                self._reply(401, b"a viewer's token is needed\n", {"WWW-Authenticate": "Bearer"})
+            elif self.path.partition("?")[0] != "/metrics":
+                self._reply(404, b"the page is /metrics\n", {})
+            elif accepts_gzip(self.headers.get("Accept-Encoding", "")):
+                self._reply(200, to_gzip(page.render()), {"Content-Encoding": "gzip"})
             else:
-                self._reply(200, page.render(), CONTENT_TYPE)
+                self._reply(200, page.render(), {})
 
-        def _reply(self, status: int, body: bytes, content_type: str, headers: str = "") -> None:
-            headers += "WWW-Authenticate: Bearer\r\n" if status == 401 else ""
-            head = (
-                f"HTTP/1.0 {status} {_PHRASES[status]}\r\n{headers}"
-                f"Content-Type: {content_type}\r\nContent-Length: {len(body)}\r\n\r\n"
-            )
-            self.wfile.write(head.encode() + body)
+        def _reply(self, status: int, body: bytes, headers: dict[str, str]) -> None:
+            self.send_response_only(status)
+            self.send_header("Content-Type", CONTENT_TYPE if status == 200 else "text/plain")
+            self.send_header("Content-Length", str(len(body)))
+            for name, value in headers.items():
+                self.send_header(name, value)
+            self.end_headers()
+            self.wfile.write(body)
+
+        def log_message(self, *_: object) -> None:
+            """Log no requests."""
 
     return Handler
 

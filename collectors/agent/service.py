@@ -36,7 +36,7 @@ from collectors.agent.slots import SlotTable
 from collectors.agent.spool import CHECK_SECONDS, Spool
 from collectors.agent.state import Folders, boot_id, lower_oom_score, next_start
 from collectors.agent.supervisor import Supervisor
-from collectors.agent.transport import WitnessLink, all_read_summaries, send_new
+from collectors.agent.transport import WitnessLink, all_read_summaries
 from collectors.runtime.discovery import DiscoveredCollectors, make_context
 from collectors.runtime.files import replace_file
 from collectors.runtime.memory import release_free_memory
@@ -53,7 +53,7 @@ from outrider.metrics import METRICS
 from outrider.signals import Signal
 from outrider.wire import UNREADABLE, Order
 
-if TYPE_CHECKING:  # an agent without TLS does not load OpenSSL
+if TYPE_CHECKING:
     from outrider.tls import ReloadingContext
 
 #: Executed orders and jobs remembered; a witness forgets its own orders long before.
@@ -287,7 +287,7 @@ class Agent:
         self.ranks.adopt()
         self.spool.start()
         self.loop.before_waiting = self._send_new
-        self.loop.every(CHECK_SECONDS, self._check_spool)
+        self.loop.every(CHECK_SECONDS, self.spool.check)
         for link in self.links:
             link.start()
         if self._metrics is not None:
@@ -306,7 +306,8 @@ class Agent:
     def _close(self) -> None:
         self.log.info("agent ends")
         self.outgoing.close(self.loop.clock.monotonic())
-        self._check_spool()
+        self.spool.wake_senders()
+        self.spool.check()
         for link in self.links:
             link.stop()
         self.supervisor.close()
@@ -321,12 +322,7 @@ class Agent:
 
     def _send_new(self) -> None:
         self.outgoing.flush(self.loop.clock.monotonic())
-        send_new(self.spool, self.links)
-
-    def _check_spool(self) -> None:
-        if not all(link.collect_answer() for link in self.links):
-            self.spool.interrupt()
-        self.spool.check()
+        self.spool.wake_senders()
 
     def _lag(self) -> float:
         return round(max(0.0, self.loop.lag_seconds), 6)

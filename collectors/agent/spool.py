@@ -38,8 +38,6 @@ SEGMENT_BYTES = 1 << 20
 CHECK_SECONDS = 1.0
 #: A signal is written only after this time: a healthy witness acknowledges within about 10 ms.
 SETTLE_SECONDS = 0.1
-#: Routine signals that fit a socket's buffer for sure.
-ROUTINE_SIGNALS_MAX = 32
 #: A witness is far behind if more signals wait for it.
 BACKLOG_SIGNALS = 200
 #: Ranks and GPUs whose newest routine signal is known.
@@ -105,8 +103,6 @@ class Spool:
             self._acknowledged = dict.fromkeys(witnesses, self._number)
         #: The newest signal for which the senders were woken.
         self._announced = self._number
-        #: The newest signal that is not routine.
-        self._urgent = 0
         #: Rank or GPU -> number of its newest routine signal.
         self._newest: dict[Hashable, int] = {}
         #: Witness -> number up to which `shed` has counted.
@@ -152,8 +148,6 @@ class Spool:
                     self._newest[topic] = number
                 while len(self._newest) > TOPICS_MAX:
                     del self._newest[next(iter(self._newest))]
-            else:
-                self._urgent = number
             self._memory.append(SpoolEntry(number, body))
             if len(self._memory) == MEMORY_SIGNALS_MAX // 2:
                 self._write_now.set()
@@ -170,18 +164,6 @@ class Spool:
         if self._announced != self._number:
             self._announced = self._number
             self.interrupt()
-
-    def has_new_routine(self) -> bool:
-        """Return whether there are signals that senders do not know of, and only routine ones."""
-        return self._urgent <= self._announced < self._number
-
-    def take_new(self) -> list[SpoolEntry]:
-        """Return those signals, which the caller must send; none if others wait, or many."""
-        with self._changed:
-            if not len(self._memory) == self._number - self._announced <= ROUTINE_SIGNALS_MAX:
-                return []
-            self._announced = self._number
-            return list(self._memory)
 
     @property
     def newest(self) -> int:

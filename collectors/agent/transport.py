@@ -2,29 +2,19 @@
 
 Each thread blocks on its own connection, which stays open. A witness that is slow, down or sends
 invalid answers affects only these two threads.
-
-Waking the senders for each step would be a fifth of the agent's processor time. So while all is
-well, the agent's loop writes steps to their connections itself, never waiting, and finds the
-answers there the next time. Whatever else happens is left to the threads; so is TLS.
 """
 
-import contextlib
-import io
-import re
-import socket
-import struct
+import http.client
 import threading
 import time
 from collections.abc import Callable
-from typing import TYPE_CHECKING, NamedTuple
 from urllib.parse import quote, urlencode
 
 import msgspec
 
-from collectors.agent.heartbeats import encode_host
-from collectors.agent.http_messages import HttpError, read_answer
 from collectors.agent.spool import Spool, SpoolEntry
 from outrider.config.witness import Member
+from outrider.tls import EventLog, ReloadingContext
 from outrider.wire import (
     BOOT_HEADER,
     FORMAT,
@@ -35,11 +25,7 @@ from outrider.wire import (
     Order,
     decode_acknowledgement,
     decode_orders,
-    encode_acknowledgement,
 )
-
-if TYPE_CHECKING:  # an agent without TLS does not load OpenSSL
-    from outrider.tls import EventLog, ReloadingContext
 
 #: Bounds of a batch, as in the contract.
 BATCH_SIGNALS_MAX = 500
@@ -55,25 +41,16 @@ RETRY_SECONDS = (0.1, 2.0)
 FAILURE_LOG_SECONDS = 60.0
 #: Longest answer that is read.
 ANSWER_BYTES_MAX = 4 << 20
-#: Bytes of an answer that are looked at first: an acknowledgement with its headers has 200.
-HEAD_BYTES = 2048
 #: How long a sender without signals sleeps; a new signal and the agent's end wake it.
 IDLE_SECONDS = 5.0
-POST_SIGNALS = "POST /v1/signals"
-_PEEK_NOW = socket.MSG_PEEK | socket.MSG_DONTWAIT
-_FORMAT_LINE = f"\r\n{FORMAT_HEADER}: ".encode()
-_PLAIN_ANSWER = re.compile(
-    rb"HTTP/1\.1 200 [^\r]*\r\n(?:[^\r]+\r\n)*?Content-Length: (\d{1,6})\r\n(?:[^\r]+\r\n)*\r\n"
-)
+SIGNALS_PATH = "/v1/signals"
+
+Headers = dict[str, str]
 
 
-def node_headers(member: Member, node: str, boot: str, token: str) -> str:
+def node_headers(node: str, boot: str, token: str) -> Headers:
     """Return the headers of every request of a node to a witness."""
-    host = f"[{member.address}]" if ":" in member.address else member.address
-    return (
-        f"Host: {host}:{member.http_port}\r\nAuthorization: Bearer {token}\r\n"
-        f"{NODE_HEADER}: {node}\r\n{BOOT_HEADER}: {boot}\r\n"
-    )
+    return {"Authorization": f"Bearer {token}", NODE_HEADER: node, BOOT_HEADER: boot}
 
 
 def extra_patience(extra_seconds: float, waited_seconds: float) -> float:
@@ -84,15 +61,14 @@ def extra_patience(extra_seconds: float, waited_seconds: float) -> float:
     return extra_seconds if waited_seconds > REPLY_SECONDS / 5 else 0.0
 
 
-def http_message(request: str, headers: str, body: bytes = b"") -> bytes:
-    """Return a request, such as `GET /path`, as it is sent."""
-    return f"{request} HTTP/1.1\r\n{headers}\r\n".encode("latin-1") + body
+def batch_request(entries: list[SpoolEntry]) -> tuple[Headers, bytes]:
+    """Return the further headers and the body of a request with these signals, to be sent now."""
+    headers = {"Content-Type": "application/msgpack", SENT_HEADER: f"{time.monotonic():.6f}"}
+    return headers, msgspec.msgpack.encode([msgspec.Raw(entry.body) for entry in entries])
 
 
 class _Connection:
-    """An HTTP connection that stays open, with one write for each request.
-
-    The usual answer, a short one with its length, is recognized by one pattern, which is faster.
+    """An HTTP connection that stays open, and is patient with a witness that answers late.
 
     Args:
         headers: sent with every request.
@@ -104,152 +80,52 @@ class _Connection:
     def __init__(
         self,
         member: Member,
-        trust: "ReloadingContext | None",
-        headers: str,
+        trust: ReloadingContext | None,
+        headers: Headers,
         timeout_seconds: float,
     ) -> None:
-        self._member = member
-        self._trust = trust
+        self._http = (
+            http.client.HTTPConnection(member.address, member.http_port)
+            if trust is None
+            else http.client.HTTPSConnection(member.address, member.http_port, context=trust)
+        )
         self._timeout_seconds = timeout_seconds
         #: Added to the time-out of answers, after some came too late.
         self._extra_seconds = 0.0
         self._held_seconds = max(0.0, timeout_seconds - REPLY_SECONDS)
         self._headers = headers
         self.names_format: bool | None = None
-        self._socket: socket.socket | None = None
-        self._reader: io.BufferedReader | None = None
 
-    def exchange(self, request: str, headers: str = "", body: bytes = b"") -> tuple[int, bytes]:
-        """Send a request, such as `GET /path`; return the status and body of the answer."""
-        channel = self._socket or self._connect()
+    def exchange(
+        self, path: str, headers: Headers | None = None, body: bytes | None = None
+    ) -> tuple[int, bytes]:
+        """Post a body, or get a path; return the status and body of the answer.
+
+        Raises:
+            OSError, http.client.HTTPException: there is no whole answer; `close` has to follow.
+        """
+        if self._http.sock is None:
+            self._http.timeout = self._timeout_seconds
+            self._http.connect()
+        self._http.sock.settimeout(self._timeout_seconds + self._extra_seconds)
         began = time.monotonic()
         try:
-            channel.sendall(self._message(request, headers, body))
-            return self.receive()
+            method = "GET" if body is None else "POST"
+            self._http.request(method, path, body, self._headers | (headers or {}))
+            with self._http.getresponse() as answer:
+                text = answer.read(ANSWER_BYTES_MAX + 1)
+                if answer.length or len(text) > ANSWER_BYTES_MAX:
+                    raise http.client.HTTPException("the answer is incomplete or too long")
         finally:
-            extra = extra_patience(
-                self._extra_seconds, time.monotonic() - began - self._held_seconds
-            )
-            if extra != self._extra_seconds:
-                self._extra_seconds = extra
-                self._set_timeout()
-
-    def _set_timeout(self) -> None:
-        if self._socket is not None:
-            self._socket.settimeout(self._timeout_seconds + self._extra_seconds)
-            if self._trust is None:
-                _wait_in_kernel(self._socket)
-
-    def _connect(self) -> socket.socket:
-        address = self._member.address
-        target = (encode_host(address), self._member.http_port)
-        channel = socket.create_connection(target, self._timeout_seconds)  # type: ignore[arg-type]
-        self._socket = channel  # for `close`, if one of the next steps fails
-        channel.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-        if self._trust is not None:
-            channel = self._socket = self._trust.wrap_socket(channel, server_hostname=address)
-        self._set_timeout()
-        self._reader = io.BufferedReader(channel.makefile("rb", 0), HEAD_BYTES)
-        return channel
-
-    def _message(self, request: str, headers: str, body: bytes) -> bytes:
-        return http_message(request, self._headers + headers, body)
-
-    @property
-    def is_plain(self) -> bool:
-        """Whether it is open and without TLS, as the methods that never wait require."""
-        return self._reader is not None and self._trust is None
-
-    def send_now(self, request: str, headers: str, body: bytes) -> bool:
-        """Send a request without waiting. Return False if that failed: then `receive` fails."""
-        assert self._socket is not None
-        message = self._message(request, headers, body)
-        with contextlib.suppress(OSError):
-            if self._socket.send(message, socket.MSG_DONTWAIT) == len(message):
-                return True
-        with contextlib.suppress(OSError):
-            self._socket.shutdown(socket.SHUT_RDWR)
-        return False
-
-    def receive_now(self, expected: bytes) -> bool:
-        """Take the answer if it has arrived and has this body; else leave it to `receive`."""
-        assert self._socket is not None
-        try:
-            received = self._socket.recv(HEAD_BYTES, _PEEK_NOW)
-            plain = _PLAIN_ANSWER.match(received)
-            if not plain or b"close" in plain[0] or received[plain.end() :] != expected:
-                return False
-            self._socket.recv(len(received), socket.MSG_DONTWAIT)
-        except OSError:
-            return False
-        return True
-
-    def receive(self) -> tuple[int, bytes]:
-        """Wait for the answer to the last request; return its status and body."""
-        assert self._reader is not None
-        received = self._reader.peek()
-        if not received:
-            raise ConnectionError("no answer")
-        if received.startswith(b"HTTP/1.1 200"):
-            self.names_format = _FORMAT_LINE in received
-        plain = _PLAIN_ANSWER.match(received)
-        if plain and b"close" not in plain[0] and plain.end() + int(plain[1]) == len(received):
-            return 200, self._reader.read(len(received))[plain.end() :]
-        answer = read_answer(self._reader, ANSWER_BYTES_MAX)
-        if answer.will_close:
-            self.close()
-        return answer.status, answer.body
+            waited = time.monotonic() - began - self._held_seconds
+            self._extra_seconds = extra_patience(self._extra_seconds, waited)
+        if answer.status == 200:
+            self.names_format = FORMAT_HEADER in answer.headers
+        return answer.status, text
 
     def close(self) -> None:
         """Disconnect; the next request connects again."""
-        if self._reader is not None:
-            self._reader.close()
-            self._reader = None
-        if self._socket is not None:
-            self._socket.close()
-            self._socket = None
-
-
-def _wait_in_kernel(channel: socket.socket) -> None:
-    """Let the kernel keep a plain socket's time-out: Python polls before each read and write.
-
-    A read that times out then looks like the end of the connection.
-    """
-    limit = struct.pack("ll", *divmod(int((channel.gettimeout() or 0) * 1e6), 1_000_000))
-    channel.setblocking(True)
-    for option in (socket.SO_RCVTIMEO, socket.SO_SNDTIMEO):
-        channel.setsockopt(socket.SOL_SOCKET, option, limit)
-
-
-class Batch(NamedTuple):
-    """Signals with their request, and the answer that acknowledges all of them."""
-
-    entries: list[SpoolEntry]
-    headers: str
-    body: bytes
-    acknowledgement: bytes
-
-    @staticmethod
-    def of(entries: list[SpoolEntry]) -> "Batch":
-        """Return the batch of these signals, to be sent now."""
-        body = msgspec.msgpack.encode([msgspec.Raw(entry.body) for entry in entries])
-        headers = (
-            f"Content-Type: application/msgpack\r\nContent-Length: {len(body)}\r\n"
-            f"{SENT_HEADER}: {time.monotonic():.6f}\r\n"
-        )
-        return Batch(
-            entries, headers, body, encode_acknowledgement(_decode_id(entries[-1].body).id)
-        )
-
-
-def send_new(spool: Spool, links: "list[WitnessLink]") -> None:
-    """Have the spool's new signals sent. For the agent's loop; never waits."""
-    is_direct = spool.has_new_routine() and all(link.collect_answer() for link in links)
-    if is_direct and (entries := spool.take_new()):
-        batch = Batch.of(entries)
-        if not all(link.send_now(batch) for link in links):
-            spool.interrupt()
-    spool.wake_senders()
+        self._http.close()
 
 
 def all_read_summaries(links: "list[WitnessLink]") -> bool:
@@ -288,7 +164,7 @@ class WitnessLink:
         wait_seconds: float,
         on_orders: Callable[[str, list[Order]], None],
         on_lost: Callable[[], None] = lambda: None,
-        log: "EventLog | None" = None,
+        log: EventLog | None = None,
     ) -> None:
         self._on_lost = on_lost
         self._log = log
@@ -304,13 +180,10 @@ class WitnessLink:
         self._spool = spool
         self._wait_seconds = wait_seconds
         self._on_orders = on_orders
-        self._headers = node_headers(member, node, boot, token)
+        self._headers = node_headers(node, boot, token)
         self._stopping = threading.Event()
         self._signals = _Connection(member, self._trust, self._headers, REPLY_SECONDS)
         orders = _Connection(member, self._trust, self._headers, wait_seconds + REPLY_SECONDS)
-        #: Held while `_signals` is in use, and what `send_now` has sent there without an answer.
-        self._sending = threading.Lock()
-        self._unanswered: Batch | None = None
         self._threads = [
             threading.Thread(
                 target=self._repeat,
@@ -341,42 +214,13 @@ class WitnessLink:
         self._stopping.set()
         self._spool.interrupt()
 
-    def send_now(self, batch: Batch) -> bool:
-        """Send signals from the caller's thread. Return False if this link's thread has to."""
-        if not self._sending.acquire(blocking=False):
-            return False
-        try:
-            if self._unanswered is not None or not self._signals.is_plain:
-                return False
-            if self._spool.position(self.member.name) + 1 != batch.entries[0].number:
-                return False
-            self._unanswered = batch
-            return self._signals.send_now(POST_SIGNALS, batch.headers, batch.body)
-        finally:
-            self._sending.release()
-
-    def collect_answer(self) -> bool:
-        """Take the answer to `send_now`. Return False if this link's thread has to."""
-        if self._unanswered is None:
-            return True
-        if not self._sending.acquire(blocking=False):
-            return False
-        try:
-            batch = self._unanswered
-            if batch and self._signals.receive_now(batch.acknowledgement):
-                self._unanswered = None
-                self._on_answer(batch, 200, batch.acknowledgement)
-            return self._unanswered is None
-        finally:
-            self._sending.release()
-
     def _repeat(self, exchange: Callable[[_Connection], None], connection: _Connection) -> None:
         delay = RETRY_SECONDS[0]
         while not self._stopping.is_set():
             try:
                 exchange(connection)
                 delay = RETRY_SECONDS[0]
-            except (OSError, HttpError, ValueError, *UNREADABLE) as error:
+            except (OSError, http.client.HTTPException, ValueError, *UNREADABLE) as error:
                 connection.close()
                 self._log_failure(error)
                 if self.up:
@@ -393,40 +237,26 @@ class WitnessLink:
             self._log.warning("witness failed", witness=self.member.name, error=str(error)[:200])
 
     def _send_batch(self, connection: _Connection) -> None:
-        self._spool.wait(self.member.name, IDLE_SECONDS)
-        with self._sending:
-            batch, self._unanswered = self._unanswered, None
-            try:
-                if batch is not None:
-                    self._on_answer(batch, *connection.receive())
-                elif entries := self._next_entries():
-                    batch = Batch.of(entries)
-                    self._on_answer(
-                        batch, *connection.exchange(POST_SIGNALS, batch.headers, batch.body)
-                    )
-            except BaseException:
-                connection.close()  # before the loop can use it
-                raise
-
-    def _next_entries(self) -> list[SpoolEntry]:
-        return self._spool.next_batch(
+        entries = self._spool.next_batch(
             self.member.name,
             count_max=self._batch_max,
             bytes_max=BATCH_BYTES_MAX,
-            wait_seconds=0.0,
+            wait_seconds=IDLE_SECONDS,
         )
-
-    def _on_answer(self, batch: Batch, status: int, answer: bytes) -> None:
+        if not entries:
+            return
+        headers, body = batch_request(entries)
+        status, answer = connection.exchange(SIGNALS_PATH, headers, body)
         if status in (400, 413):
-            self._on_refused(batch.entries)
+            self._on_refused(entries)
             return
         if status != 200:
             raise _status_error(status)
-        self._on_acknowledged(batch.entries, decode_acknowledgement(answer))
+        self._on_acknowledged(entries, decode_acknowledgement(answer))
         self._batch_max = BATCH_SIGNALS_MAX
         self.up = True
-        self.sent += len(batch.entries)
-        self.sent_bytes += len(batch.body)
+        self.sent += len(entries)
+        self.sent_bytes += len(body)
 
     def _on_acknowledged(self, batch: list[SpoolEntry], last: str | None) -> None:
         for entry in reversed(batch):
@@ -447,7 +277,7 @@ class WitnessLink:
     def _poll_orders(self, connection: _Connection) -> None:
         started_at = time.monotonic()
         status, answer = connection.exchange(
-            orders_request(self._node, self._last_order, self._wait_seconds)
+            orders_path(self._node, self._last_order, self._wait_seconds)
         )
         if status != 200:
             raise _status_error(status)
@@ -461,15 +291,15 @@ class WitnessLink:
             self._stopping.wait(RETRY_SECONDS[0])
 
 
-def orders_request(node: str, after: int, wait_seconds: float) -> str:
-    """Return the request for a node's orders with a number above `after`."""
+def orders_path(node: str, after: int, wait_seconds: float) -> str:
+    """Return the path of a node's orders with a number above `after`."""
     parameters = {"node": node, "after": after, "wait": f"{wait_seconds:g}", "format": FORMAT}
-    return f"GET /v1/orders?{urlencode(parameters, quote_via=quote)}"
+    return f"/v1/orders?{urlencode(parameters, quote_via=quote)}"
 
 
-def _status_error(status: int) -> HttpError:
+def _status_error(status: int) -> http.client.HTTPException:
     why = ": this node's credential is revoked or of another key" if status == 401 else ""
-    return HttpError(f"status {status}{why}")
+    return http.client.HTTPException(f"status {status}{why}")
 
 
 class _SignalId(msgspec.Struct):

@@ -11,6 +11,7 @@ from collections.abc import Callable
 
 from collectors.agent import transport
 from collectors.agent.spool import Spool
+from collectors.agent.transport import Headers
 from outrider.config.witness import Member
 from outrider.launcher.messages import FromLauncher, ToLauncher, decode_to_launcher, encode
 from outrider.wire import FORMAT_HEADER, Order, decode_orders
@@ -100,7 +101,7 @@ class Connection(asyncio.Protocol):
 class _WitnessConnection(Connection):
     """HTTP with one request at a time."""
 
-    def __init__(self, source: str, member: Member, headers: str, counts: Counter[str]) -> None:
+    def __init__(self, source: str, member: Member, headers: Headers, counts: Counter[str]) -> None:
         super().__init__(source, (member.address, member.http_port), member.name, counts)
         self._headers = headers
         #: When the answer is given up, monotonic seconds; None: none is awaited.
@@ -119,9 +120,14 @@ class _WitnessConnection(Connection):
             waited = now - self._due + transport.REPLY_SECONDS + self._extra_seconds
             self._extra_seconds = transport.extra_patience(self._extra_seconds, waited)
 
-    def _request(self, request: str, seconds: float, headers: str = "", body: bytes = b"") -> None:
+    def _request(self, path: str, seconds: float, headers: Headers, body: bytes = b"") -> None:
+        """Send what `http.client` would."""
         self._due = time.monotonic() + seconds + self._extra_seconds
-        self._write(transport.http_message(request, self._headers + headers, body))
+        own = {"Host": "{}:{}".format(*self._target), "Accept-Encoding": "identity"}
+        own |= {"Content-Length": str(len(body))} if body else {}
+        lines = [f"{name}: {value}\r\n" for name, value in (own | self._headers | headers).items()]
+        head = f"{'POST' if body else 'GET'} {path} HTTP/1.1\r\n{''.join(lines)}\r\n"
+        self._write(head.encode("latin-1") + body)
 
     def _read(self) -> None:
         head, end, body = self._received.partition(b"\r\n\r\n")
@@ -145,7 +151,7 @@ class SignalConnection(_WitnessConnection):
     """Sends a spool's signals to one witness."""
 
     def __init__(
-        self, source: str, member: Member, headers: str, counts: Counter[str], spool: Spool
+        self, source: str, member: Member, headers: Headers, counts: Counter[str], spool: Spool
     ) -> None:
         super().__init__(source, member, headers, counts)
         self.reads_summaries = False
@@ -164,11 +170,10 @@ class SignalConnection(_WitnessConnection):
             wait_seconds=0.0,
         )
         if entries:
-            batch = transport.Batch.of(entries)
             self._last = entries[-1].number
             self._counts[f"signals to {self._name}"] += len(entries)
             self._request(
-                transport.POST_SIGNALS, transport.REPLY_SECONDS, batch.headers, batch.body
+                transport.SIGNALS_PATH, transport.REPLY_SECONDS, *transport.batch_request(entries)
             )
 
     def mark(self) -> None:
@@ -197,7 +202,7 @@ class OrderConnection(_WitnessConnection):
         self,
         source: str,
         member: Member,
-        headers: str,
+        headers: Headers,
         counts: Counter[str],
         poll: tuple[str, float],
         on_order: Callable[[Order], None],
@@ -209,8 +214,8 @@ class OrderConnection(_WitnessConnection):
         self._after = 0
 
     def _begin(self) -> None:
-        request = transport.orders_request(self._node, self._after, self._wait_seconds)
-        self._request(request, self._wait_seconds + transport.REPLY_SECONDS)
+        path = transport.orders_path(self._node, self._after, self._wait_seconds)
+        self._request(path, self._wait_seconds + transport.REPLY_SECONDS, {})
 
     def _on_answer(self, head: bytes, body: bytes) -> None:
         self._counts[f"order bytes from {self._name}"] += len(body)

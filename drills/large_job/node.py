@@ -141,7 +141,7 @@ class EmulatedNode:
             link = (
                 self.address,
                 member,
-                node_headers(member, self.name, boot, token),
+                node_headers(self.name, boot, token),
                 around.counts,
             )
             self.senders.append(SignalConnection(*link, self._spool))

@@ -85,7 +85,7 @@ class Member(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
         """
         if not self.tls_cert:
             return None
-        from outrider.tls import client_context  # an agent without TLS does not load OpenSSL
+        from outrider.tls import client_context
 
         own = (self.tls_node_cert, self.tls_node_key) if as_node else ("", "")
         return client_context(self.tls_ca, log, *own)

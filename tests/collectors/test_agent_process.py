@@ -36,14 +36,9 @@ HELLO = {
 }
 #: Without TLS and collectors of web pages. Each would take 0.3 to 5 MiB on every node.
 NOT_NEEDED = {
-    "_hashlib",
-    "_ssl",
     "asyncio",
     "click",
     "collectors.agent.partner_copies",
-    "email",
-    "encodings.idna",
-    "http.client",
     "importlib.metadata",
     "logging",
     "outrider.snapshots",
@@ -374,21 +369,36 @@ def test_copies_and_farewell_outlive_both_rank_and_agent(make_site: Callable[...
     again.close()
 
 
+DISK_HANGS_AT_WRITES = """
+import os, pathlib, sys, time
+
+def hang(event, arguments):
+    if event == "open" and "/disk/" in str(arguments[0]) and str(arguments[0]).endswith(".part"):
+        if pathlib.Path(__file__).with_name("hangs").exists():
+            pathlib.Path(__file__).with_name("hung").touch()
+            time.sleep(3600)
+
+sys.addaudithook(hang)
+"""
+
+
 def test_reads_the_kernel_log_while_its_disk_hangs(
-    make_site: Callable[..., Site], tmp_path: Path
+    make_site: Callable[..., Site], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    (tmp_path / "sitecustomize.py").write_text(DISK_HANGS_AT_WRITES)
+    monkeypatch.setenv("PYTHONPATH", f"{tmp_path}:{Path(outrider.__file__).parents[1]}")
     log = tmp_path / "kmsg"
     log.touch()
     settings = f'state_dir = "{tmp_path}/disk"\ncollectors = {{ kmsg = true }}\n'
     site = make_site(1, f'{settings}[collectors]\nkmsg_path = "{log}"')
     site.start()
     site.witnesses[0].wait(lambda w: w.heartbeats)
-    for name in ("gpus.json", "kmsg.json", "kmsg.json.new"):
-        os.mkfifo(tmp_path / "disk/n1" / name)  # opening it never returns
+    (tmp_path / "hangs").touch()
     for number, xid in enumerate((79, 48), 1):
         with log.open("a") as file:
             file.write(f"3,{number},0,-;NVRM: Xid (PCI:0000:3b:00): {xid}, pid=1, error\n")
         site.witnesses[0].first("xid", value=xid)
+        site.witnesses[0].wait(lambda _: (tmp_path / "hung").exists())
 
 
 def test_memory_that_a_dead_job_left_announces_no_job(make_site: Callable[..., Site]) -> None:

@@ -1,15 +1,15 @@
-"""What the agent writes and reads without a library: HTTP answers and the metrics page."""
+"""The answers that the agent reads, and the text of its metrics page."""
 
 import contextlib
 import math
 import socket
 import threading
 from collections.abc import Iterator
+from http.client import HTTPException
 
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
-from collectors.agent.http_messages import HttpError
 from collectors.agent.metrics import MetricsPage, metric_family
 from collectors.agent.transport import _Connection
 from outrider.config.witness import Member
@@ -33,7 +33,7 @@ def answered(answer: bytes, seconds: float) -> Iterator[_Connection]:
 
         threading.Thread(target=serve, daemon=True).start()
         member = Member(name="w1", http_port=server.getsockname()[1], heartbeat_port=1)
-        with contextlib.closing(_Connection(member, None, "", seconds)) as connection:
+        with contextlib.closing(_Connection(member, None, {}, seconds)) as connection:
             yield connection
         server.shutdown(socket.SHUT_RDWR)
 
@@ -52,13 +52,13 @@ def answered(answer: bytes, seconds: float) -> Iterator[_Connection]:
 )
 def test_answers_of_witnesses_and_proxies_are_read(answer: bytes, status: int, body: bytes) -> None:
     with answered(answer, 30.0) as connection:
-        assert [connection.exchange("GET /") for _ in range(3)] == [(status, body)] * 3
+        assert [connection.exchange("/") for _ in range(3)] == [(status, body)] * 3
 
 
 @pytest.mark.parametrize("answer", [b"", OK, b"hello\r\n", OK + b"Content-Length: 9\r\n\r\nab"])
 def test_missing_or_incomplete_answer_is_an_error(answer: bytes) -> None:
-    with answered(answer, 0.1) as connection, pytest.raises((OSError, HttpError)):
-        connection.exchange("GET /")
+    with answered(answer, 0.1) as connection, pytest.raises((OSError, HTTPException)):
+        connection.exchange("/")
 
 
 @pytest.mark.parametrize("value", [0.0, -1.5, 1e300, math.inf, -math.inf, math.nan])

@@ -8,7 +8,7 @@ import pytest
 from support.fake_witness import FakeWitness
 
 from collectors.agent.spool import Spool
-from collectors.agent.transport import WitnessLink, send_new
+from collectors.agent.transport import WitnessLink
 from outrider.config.witness import Member
 from outrider.signals import Signal, decode_batch
 from outrider.wire import Order
@@ -120,25 +120,7 @@ def test_receives_orders_despite_invalid_answers(benches: list[Bench], tmp_path:
     assert bench.link.errors == 2
 
 
-def test_steps_need_no_thread_and_never_wait_for_a_witness(
-    benches: list[Bench], tmp_path: Path
-) -> None:
-    benches.append(bench := Bench(tmp_path, FakeWitness((KEY,), TOKEN)))
-    bench.add(0)
-    bench.link._send_batch(bench.link._signals)  # connects; no thread is started
-    for value in (1, 2):
-        with bench.witness.changed:  # it cannot answer meanwhile
-            bench.spool.add(Signal(t=0.0, kind="step", value=value), wake=False)
-            send_new(bench.spool, [bench.link])
-            assert not bench.link.collect_answer()
-        bench.witness.wait(lambda _: bench.link.collect_answer())
-    assert (bench.link.sent, bench.spool.waiting()) == (3, {"w1": 0})
-    bench.link._signals.close()
-
-
-def test_loop_and_thread_send_everything_in_order_whatever_fails(
-    benches: list[Bench], tmp_path: Path
-) -> None:
+def test_sends_everything_in_order_whatever_fails(benches: list[Bench], tmp_path: Path) -> None:
     benches.append(bench := Bench(tmp_path, witness := Picky((KEY,), TOKEN)))
     bench.link.start()
     for value in range(61):
@@ -148,7 +130,7 @@ def test_loop_and_thread_send_everything_in_order_whatever_fails(
             witness.start()
         kind = "step" if value % 10 else "xid"
         bench.spool.add(Signal(t=0.0, kind=kind, value=value), wake=False)
-        send_new(bench.spool, [bench.link])
+        bench.spool.wake_senders()
         if value not in (13, 24, 45):
             witness.first(kind, value=value)
     arrived = dict.fromkeys(signal.value for signal in witness.signals)
