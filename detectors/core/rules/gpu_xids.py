@@ -523,7 +523,7 @@ class GpuXidRule(Rule):
 
     def job_described(self, state: JobState, now: float) -> None:
         """Restart a job that begins on a node whose fault came between two of its attempts."""
-        for node, cases in self.cases.items() if not state.ended else ():
+        for node, cases in self.cases.items() if state.attempt > 1 and not state.ended else ():
             for case in cases if node in state.node_ranks else ():
                 if case.met_job is False:
                     self._report(case, now)
