@@ -477,7 +477,7 @@ def check_snapshot_folder(checked: CheckedNode) -> Iterator[CheckResult]:
     """Check that a snapshot can be written, synced and linked, and has enough space."""
     root = checked.config.get(SnapshotsSection).root
     if not root:
-        text = "[snapshots] root is not set: a restarted job begins from the start"
+        text = "[snapshots] root is not set, so the folder of OUTRIDER_SNAPSHOTS is not checked"
         yield CheckResult("snapshots", "warn", text)
         return
     folder = Path(root)

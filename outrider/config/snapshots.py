@@ -8,6 +8,6 @@ from outrider.config.paths import SitePath
 class SnapshotsSection(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """Where training jobs store their snapshots."""
 
-    #: Folder on shared storage with a subfolder for each job. Empty: no snapshots are written, and
-    #: a restarted job starts from its beginning.
+    #: The folder on shared storage that jobs name in `OUTRIDER_SNAPSHOTS`. `outrider doctor` checks
+    #: it; only that variable decides whether and where a job is saved.
     root: SitePath = ""
