@@ -41,7 +41,9 @@ def judge(log: Path) -> tuple[str, str]:
         return "wrong fault", answer
     if first["response"] == "ignore":
         return "right: at ignore", answer
-    return "right: a guess" if first.get("data", {}).get("guessed") else "right: by a rule", answer
+    return "right: by an entry" if first.get("data", {}).get(
+        "message"
+    ) else "right: by a rule", answer
 
 
 def main() -> None:

@@ -35,6 +35,7 @@ from collectors.runtime.types import (
     RateLimiter,
     Readings,
 )
+from outrider.catalogue.codes import messages_of
 from outrider.parsers.kernel_log import KernelLog
 from outrider.signals import Signal
 from outrider.wire import UNREADABLE
@@ -231,7 +232,9 @@ class Kmsg(Collector):
     def __init__(self, context: CollectorContext, track_call: CallTracker) -> None:
         super().__init__(context, track_call)
         self._cursor_path = Path(context.state_dir) / "kmsg.json"
-        self._log = KernelLog(user_records=context.section.kmsg_user_records)
+        self._log = KernelLog(
+            user_records=context.section.kmsg_user_records, book=messages_of(context.catalogue)
+        )
         self._limiter = RateLimiter()
         self._inventory = GpuInventory(context.state_dir)
         self._source: KernelLogSource | None = None
@@ -323,7 +326,7 @@ class Kmsg(Collector):
         key = (
             signal.kind,
             event,
-            signal.value,
+            signal.data["name"] if event == "message" else signal.value,
             signal.pci,
             signal.nic,
             signal.mount,

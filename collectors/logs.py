@@ -32,7 +32,9 @@ from collectors.runtime.types import (
     RateLimiter,
     Readings,
 )
+from outrider.catalogue.codes import messages_of
 from outrider.config.collectors import CollectorsSection, LogEntry
+from outrider.parsers.job_messages import error_signal
 from outrider.parsers.train_log import Scanner, to_signal
 from outrider.parsers.wrappers import Unwrapper
 from outrider.safe_paths import open_users_file
@@ -229,7 +231,7 @@ class Logs(Collector):
         self._follower = FileFollower(
             [pattern.glob for pattern in self._patterns], Path(context.state_dir) / "logs.json"
         )
-        self._scanner = Scanner()
+        self._scanner = Scanner(book=messages_of(context.catalogue))
         #: Path -> what removes the text that a container runtime puts around the lines.
         self._unwrappers: dict[str, Unwrapper] = {}
         self._limiter = RateLimiter(burst=20, seconds_each=5.0)
@@ -283,17 +285,16 @@ class Logs(Collector):
                 if (found := parse_json_step(line.decode("utf-8", "replace"))) is not None:
                     step = self.signal(now, "step", found[0], job=job, rank=rank, data=found[1])
         for _, record in self._scanner.feed(body):
-            signal = to_signal(record, now, node=self.context.node, job=job)
-            if signal is None:
-                continue
-            own_rank = signal.rank if signal.rank is not None else rank
-            signal = msgspec.structs.replace(signal, rank=own_rank, source=self.name)
-            if signal.kind == "step":
-                step = signal
-                continue
-            key = (signal.kind, record.what, signal.job, signal.rank)
-            if self._limiter.allow(key, signal, now):
-                signals.append(self._with_attempt(signal))
+            for convert in (error_signal, to_signal):  # a cause before the exit that it explains
+                signal = convert(record, now, node=self.context.node, job=job)
+                if signal is None:
+                    continue
+                own_rank = signal.rank if signal.rank is not None else rank
+                signal = msgspec.structs.replace(signal, rank=own_rank, source=self.name)
+                if signal.kind == "step":
+                    step = signal
+                elif self._limiter.allow((signal.kind, record.what, job, own_rank), signal, now):
+                    signals.append(self._with_attempt(signal))
         if (
             step is not None
             and (step.job, step.rank) not in self._ranks

@@ -41,6 +41,8 @@ KINDS: Final[dict[str, Layer]] = {
     "phase": "application",
     "stacks": "application",
     "rank_gpus": "application",
+    # What a rank has printed or raised that may say why it ends.
+    "rank_error": "application",
     "process_exit": "application",
     "snapshot": "application",
     "maintenance": "operator",
@@ -701,6 +703,12 @@ class JobPayload(Payload):
     user: int | None = None
 
 
+class RankErrorPayload(Payload):
+    """An error of a rank. `message`: its entry in the catalogue; None: the text is looked up."""
+
+    message: str | None = None
+
+
 class ProcessExitPayload(Payload):
     """The end of a rank.
 
@@ -776,6 +784,7 @@ PAYLOADS: Final[dict[str, type[Payload]]] = {
     "phase": PhasePayload,
     "stacks": StacksPayload,
     "rank_gpus": RankGpusPayload,
+    "rank_error": RankErrorPayload,
     "process_exit": ProcessExitPayload,
     "snapshot": SnapshotPayload,
     "maintenance": Payload,

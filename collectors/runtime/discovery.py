@@ -9,6 +9,7 @@ from pathlib import Path
 import msgspec
 
 from collectors.runtime.types import Collector, CollectorContext
+from outrider.config.catalogue import CatalogueSection
 from outrider.config.collectors import CollectorsSection
 from outrider.config.fleet import FleetSection
 from outrider.config.site import Config
@@ -117,4 +118,5 @@ def make_context(config: Config, node: str, boot: str, state_dir: Path) -> Colle
         section=config.get(CollectorsSection),
         gpus=entry.gpus if entry else 0,
         nics=entry.nics if entry else {},
+        catalogue=config.get(CatalogueSection),
     )

@@ -12,6 +12,7 @@ from typing import Any, ClassVar
 
 import msgspec
 
+from outrider.config.catalogue import CatalogueSection
 from outrider.config.collectors import CollectorsSection
 from outrider.signals import Signal
 
@@ -102,6 +103,7 @@ class CollectorContext(msgspec.Struct, frozen=True, kw_only=True):
     section: CollectorsSection
     gpus: int = 0
     nics: dict[str, str] = {}
+    catalogue: CatalogueSection | None = None
 
 
 class CallTracker:

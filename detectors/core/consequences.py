@@ -5,8 +5,10 @@ silence, a machine the exit of its ranks), if both affect the same node or job, 
 close in time. Of two equally deep ones, the first explains the second.
 """
 
+import msgspec
+
 from outrider.catalogue import RESPONSES
-from outrider.incidents import OF_A_MACHINE, Incident, State
+from outrider.incidents import OF_A_MACHINE, Incident, State, Vote
 
 #: Fault -> depth: on the same node or job, deeper faults explain shallower ones. Default:
 #: DEPTH_OTHER.
@@ -112,8 +114,23 @@ SLOW = frozenset(
 REPORT_DELAY_SECONDS = 90.0
 
 
+def is_exit(incident: Incident | Vote) -> bool:
+    """Return whether an incident rests on a rank's exit, whatever class its last words gave it."""
+    is_of_rank = incident.subject.rank is not None and incident.culprit not in OF_A_MACHINE
+    return is_of_rank and incident.details.exit_code is not None
+
+
+def _as_evidence_shows(incident: Incident) -> Incident:
+    """Return an exit as a plain one: a job's own text explains no report about its machine."""
+    if incident.fault in ("job.rank_exit", "job.oom") or not is_exit(incident):
+        return incident
+    return msgspec.structs.replace(incident, fault="job.rank_exit")
+
+
 def explains(cause: Incident, effect: Incident) -> bool:
     """Return whether `effect` is a consequence of `cause`, or another report of the same fault."""
+    cause = _as_evidence_shows(cause)
+    effect = _as_evidence_shows(effect)
     if effect.fault in OF_THE_JOB and _stops(cause, effect):
         return True  # Outrider's own restart ends these ranks
     if cause.fault in OF_THE_JOB and _stops(effect, cause):
@@ -170,6 +187,12 @@ def explains(cause: Incident, effect: Incident) -> bool:
         return same_node and is_own and _rank(cause) >= _rank(effect)
     if cause.fault == "node.unstable" and effect.fault in OF_SHORT_SILENCE:
         return same_node  # another short silence; a node that is lost has a fault of its own
+    if (
+        cause.fault == effect.fault == "gpu.nvlink"
+        and _rank(cause) > _rank(effect)
+        and _is_same_gpu(cause, effect)
+    ):
+        return True  # the link had counted errors before it failed, however long ago
     on_node = (
         same_node and near and cause.subject.node is not None and effect.subject.node is not None
     )

@@ -8,7 +8,7 @@ from typing import Any
 
 import msgspec
 
-from detectors.core.consequences import OF_MANY, OF_THE_JOB, explains, explains_in_record
+from detectors.core.consequences import OF_MANY, OF_THE_JOB, explains, explains_in_record, is_exit
 from detectors.core.quorum import Ballot, Quorum, Tally, VoteOutcome, VoteTable
 from detectors.core.recovery import Recovery
 from detectors.core.state import ClusterState, JobState
@@ -77,7 +77,7 @@ class OpenIndex:
         for job in incident.jobs.keys() - jobs:
             jobs.add(job)
             self._of_job.setdefault(job, {})[name] = None
-            if incident.fault in EFFECTS_ON_JOB:
+            if incident.fault in EFFECTS_ON_JOB or is_exit(incident):
                 self._effects_on_job.setdefault(job, {})[name] = None
 
     def remove(self, incident: Incident) -> None:
@@ -108,7 +108,7 @@ class OpenIndex:
         found = dict(self._of_many)
         for node in incident.nodes:
             found |= self.on_node.get(node, {})
-        if incident.fault in EFFECTS_ON_JOB:
+        if incident.fault in EFFECTS_ON_JOB or is_exit(incident):
             for job in incident.jobs:
                 found |= self._of_job.get(job, {})
         return sorted(found, key=self._numbers.__getitem__)
@@ -253,7 +253,7 @@ class IncidentStore:
         if named_job is not None and self.thresholds.sees_jobs and _has_left(named_job, incident):
             names.discard(named_job.name)
         # A fault of one job on a machine does not touch another job's ranks there.
-        if not incident.fault.startswith("job."):
+        if not incident.fault.startswith("job.") and not is_exit(vote):
             for name in incident.nodes:
                 names |= {state.name for state in self.cluster.jobs_on(name)}
                 names |= {state.name for state in self.recovery.moving_to(name)}
@@ -467,7 +467,8 @@ class IncidentStore:
             self.unsaved = True
             incident.jobs.pop(job, None)
             was_restarted = incident.restarted.pop(job, None) is not None
-            is_done = incident.fault.startswith("job.") or (was_restarted and attempt is None)
+            is_own = incident.fault.startswith("job.") or is_exit(incident)
+            is_done = is_own or (was_restarted and attempt is None)
             if is_done and not incident.jobs:
                 state = State.REFUTED if incident.state is State.SUSPECTED else State.RESOLVED
                 decisions += self.close(incident, state, reason, now)
@@ -588,7 +589,7 @@ class IncidentStore:
 
 def _has_left(job: JobState, incident: Incident) -> bool:
     """Return whether a job has no rank on a faulty machine any more: the vote on it is older."""
-    if incident.fault.startswith("job.") or not (job.slots and incident.nodes):
+    if incident.fault.startswith("job.") or is_exit(incident) or not (job.slots and incident.nodes):
         return False
     return job.node_ranks.keys().isdisjoint(incident.nodes)
 

@@ -15,6 +15,7 @@ from detectors.core.action_limits import (
     Safety,
     SafetyState,
 )
+from detectors.core.consequences import is_exit
 from detectors.core.state import JOBS_MAX, ClusterState, JobState
 from outrider.config.policy import Policy
 from outrider.fleet import Fleet
@@ -596,7 +597,10 @@ class Recovery:
                 self._note_restart(state.name, restart)
                 continue
             rule = "previous" if limit and count.failures > limit else "newest"
-            if incident.fault in POISONED:
+            # An error of the storage that a rank printed does not spoil its state.
+            if incident.fault in POISONED and (
+                incident.fault == "job.loss_nan" or not is_exit(incident)
+            ):
                 rule = "last_good"
             plans[state.name] = RestartPlan(self._replace(incident, state, unfit, spares), rule)
         return plans

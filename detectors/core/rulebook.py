@@ -19,6 +19,7 @@ from detectors.core.rules.heartbeats import HeartbeatRule
 from detectors.core.rules.host import HostRule
 from detectors.core.rules.job_progress import JobProgressRule
 from detectors.core.rules.lost_witnesses import LostWitnessRule
+from detectors.core.rules.messages import KernelMessageRule
 from detectors.core.rules.node_reports import NodeReportRule
 from detectors.core.rules.pcie import PciePortRule
 from detectors.core.rules.port_links import PortLinkRule
@@ -61,7 +62,8 @@ def add_rules(
     host = HostRule(context, storage.blocked_task, driver.blocked_task, xids.has_killed)
     heartbeats = HeartbeatRule(context, arrivals)
     silence = SilenceRule(context, arrivals, request)
-    exits = ExitRule(context, silence)
+    messages = KernelMessageRule(context, codes)
+    exits = ExitRule(context, silence, codes.messages)
     hangs = HangRule(context, silence.age, health.odd_of, request)
     domains = DomainRule(context, arrivals, silence, locate, topology.above, hangs.is_hung)
     unstable = UnstableNodeRule(context, silence.age, domains.is_unexplained)
@@ -77,6 +79,7 @@ def add_rules(
             links,
             storage,
             host,
+            messages,
             PciePortRule(context, gpus, health.pcie, links),
             NodeReportRule(context),
             LostWitnessRule(context),
@@ -93,6 +96,6 @@ def add_rules(
         # Exits and hangs wait for the verdict on a silent node, so they must know of it.
         first_in_time=[heartbeats, silence, domains, unstable, links, host, health, xids],
         # An exit has one cause: reports that name an error come before a part that looks stuck.
-        first_for_exits=[xids, host, links, driver],
+        first_for_exits=[xids, messages, host, links, driver],
     )
     return views

@@ -14,7 +14,7 @@ from typing import Final
 
 import msgspec
 
-from detectors.core.consequences import OF_NO_PROGRESS
+from detectors.core.consequences import OF_NO_PROGRESS, is_exit
 from detectors.core.incident_store import IncidentLifecycle
 from detectors.core.job_stops import pause_seconds
 from detectors.core.recovery import NewestRestart
@@ -314,6 +314,7 @@ class Standstills:
             and (
                 incident.asked == "restart"
                 or incident.fault in OF_A_STOP
+                or is_exit(incident)
                 or any(
                     key.partition("|")[0] in OF_A_STOP and of_job in key for key in incident.keys
                 )

@@ -19,8 +19,7 @@ import msgspec
 
 from detectors.core.rules.gpu_xid_cases import PRECEDENCE
 from detectors.inspect.context import Context, load_context
-from detectors.inspect.findings import EVIDENCE_MAX, Finding, finding, strongest_first
-from detectors.inspect.guess import resembles_failure, with_guess
+from detectors.inspect.findings import EVIDENCE_MAX, EvidenceLine, Finding, finding, strongest_first
 from detectors.inspect.kinds import (
     KINDS,
     analyzer_of,
@@ -32,12 +31,14 @@ from detectors.inspect.kinds import (
 from detectors.inspect.mixed import OtherLines
 from detectors.inspect.sources import HEAD_BYTES, TAIL_BYTES, Progress, Source
 from detectors.inspect.terminal_text import print_findings, print_harmless
+from detectors.inspect.unknown_lines import is_fatal, unknown_of_job, unknown_of_kernel
 from detectors.inspect.unread import LineSample, Unread, unread_finding
 from outrider.catalogue import RESPONSES
 from outrider.cli.options import config_option
 from outrider.cli.warnings import warn
 from outrider.errors import InputError, OutriderError
 from outrider.host_names import HostNames
+from outrider.parsers.reports import reader_of
 from outrider.signals import Subject
 
 #: An input that is smaller and has fewer files is read before anyone could read a progress bar.
@@ -78,10 +79,9 @@ def inspect(
     """Find incidents in logs, dumps, metrics pages and traces.
 
     FILES are files, folders or - for standard input; files packed with gzip, bzip2, xz or zstd are
-    read directly. Section [catalogue] of the configuration overrides error codes, and [detection]
-    sets the limits for GPUs, loss and pace. The exit status is 1 if a finding needs an operator or
-    an action, 0 if none does, and 2 if a file cannot be read or is not understood, so that the
-    answer is at most a weak guess.
+    read directly. Section [catalogue] of the configuration overrides codes and messages, and
+    [detection] sets the limits for GPUs, loss and pace. The exit status is 1 if a finding needs an
+    operator or an action, 0 if none does, and 2 if a file cannot be read or is not understood.
     Lines that report something serious but cannot be read in full count as a finding.
     """
     try:
@@ -125,12 +125,17 @@ def _inspect(
     is_cut_off = any(source.is_cut_off for source in opened)
     is_complete = is_complete and not broken and not is_cut_off
     found = _joined(_with_one_name_each(by_kind))
+    strange = (
+        []
+        if any(one.height or one.fault == "job.planned_stop" for one in found) or broken
+        else _unknown_failures(groups, context)
+    )
     sources_read = [source for sources in groups.values() for source in sources]
     unread = unread_finding([source.unread for source in sources_read], found)
     is_judged = bool(found or broken)
-    logs = [(one, name != "kmsg") for name in ("kmsg", "train_log") for one in groups.get(name, ())]
-    found = with_guess(found, logs, context) + ([unread] if unread else [])
+    found += [unread] if unread else []
     status = int(any(one.height >= RESPONSES.index("page") for one in found))
+    strange = [] if status else strange
     unknown = (
         [] if is_judged or status or is_cut_off else _not_understood(groups, guessed=kind is None)
     )
@@ -141,7 +146,7 @@ def _inspect(
     else:
         if not shown:
             print_harmless(found)
-        if shown or len(broken) + len(unknown) < len(opened):
+        if shown or (len(broken) + len(unknown) < len(opened) and not strange):
             print_findings(
                 shown,
                 sources=len(opened) - len(broken),
@@ -149,12 +154,32 @@ def _inspect(
                 is_complete=is_complete,
             )
         _print_doubts(groups, by_kind, guessed=kind is None)
+    if strange:
+        source, line = strange[0]
+        said = (
+            f"line {line.line} reports a failure that Outrider does not know: {line.text[:200]!r}"
+        )
+        raise InputError(said, file=source.name)
     if unknown:
-        result = "the answer is only a guess" if found else "nothing can be said about it"
-        raise InputError(f"has no line that Outrider knows, so {result}", file=unknown[0].name)
-    is_doubtful = not is_judged and any(one.response == "watch" for one in found)  # a guess
-    is_incomplete = is_doubtful or not is_complete
-    return 2 if broken or (is_incomplete and not status) else status
+        said = "has no line that Outrider knows, so nothing can be said about it"
+        raise InputError(said, file=unknown[0].name)
+    return 2 if broken or (not is_complete and not status) else status
+
+
+def _unknown_failures(
+    groups: dict[str, list[Source]], context: Context
+) -> list[tuple[Source, EvidenceLine]]:
+    """Return failures that nothing explains. Those that end a job are added to its unread lines."""
+    found = []
+    for source in groups.get("train_log", ()):
+        lines = unknown_of_job(source, context.messages)
+        found += [(source, line) for line in lines]
+        is_quoted = source.unread.job.count or source.unread.machine.count
+        for line in () if is_quoted else filter(is_fatal, lines):
+            source.unread.job.add(line)
+    for source in groups.get("kmsg", ()):
+        found += [(source, line) for line in unknown_of_kernel(source, context.messages)]
+    return found
 
 
 def _with_one_name_each(by_kind: dict[str, list[Finding]]) -> dict[str, list[Finding]]:
@@ -178,10 +203,10 @@ def _with_one_name_each(by_kind: dict[str, list[Finding]]) -> dict[str, list[Fin
 def _not_understood(groups: dict[str, list[Source]], *, guessed: bool) -> list[Source]:
     """Return all sources if none of them has a line of a known form.
 
-    Of a kind other than a training log's, a guess rests on such lines.
+    The guess of any other kind rests on such lines.
     """
     sources = [source for one in groups.values() for source in one]
-    doubtful = {"train_log"} if guessed else {"train_log", "kmsg"}
+    doubtful = {"train_log", "metrics"} if guessed else {"train_log", "metrics", "kmsg"}
     known = any(source.is_understood for source in sources) or groups.keys() - doubtful
     return [] if known else sources
 
@@ -342,9 +367,8 @@ def _open_by_kind(named: list[_Input], kind: str | None) -> tuple[dict[str, list
                 empty.append(source.name)  # a rank that had nothing to say
                 continue
             check_readable(source, kind)
-            found = kind or guess_kind(source)
-            if found is None and not many and resembles_failure(source):
-                found = "train_log"
+            # The names of a report's fields are the words of faults: it is never read as a log.
+            found = "report" if reader_of(source.head_text) else kind or guess_kind(source)
             if found is None:
                 raise InputError(
                     f"is not of a known kind ({', '.join(KINDS)}): name one with --kind",
@@ -401,7 +425,7 @@ def _progress(groups: dict[str, list[Source]]) -> Iterator[Progress]:
 # --- findings of several files with one cause ---
 
 #: Kinds of files whose findings are about GPUs, ports and machines, and about the job on them.
-_PARTS: Final = ("kmsg", "metrics")
+_PARTS: Final = ("kmsg", "metrics", "report")
 _JOBS: Final = ("train_log", "dump")
 #: What a job's log reports when a part of its machine failed.
 _EFFECTS: Final = frozenset(
@@ -567,7 +591,7 @@ def _explains(part: Finding, job: Finding) -> bool:
 def _merge(cause: Finding, effect: Finding, text: str) -> Finding:
     """Return the cause with the evidence of its effect; `text` is added to the explanation."""
     half = EVIDENCE_MAX // 2
-    return finding(
+    merged = finding(
         cause.fault,
         effect.subject | cause.subject,
         f"{cause.explanation.rstrip('.')}. {text}",
@@ -582,3 +606,4 @@ def _merge(cause: Finding, effect: Finding, text: str) -> Finding:
         next_steps=cause.next_steps,
         data=cause.data,
     )
+    return replace(merged, headline=cause.headline)

@@ -11,6 +11,8 @@ from itertools import pairwise
 from pathlib import Path
 from typing import Any, Final
 
+from outrider.catalogue.codes import messages_of
+from outrider.catalogue.message_book import MessageBook
 from outrider.config.catalogue import CatalogueSection
 from outrider.config.detection import ReadingLimits
 from outrider.errors import InputError
@@ -109,6 +111,11 @@ class Context:
     overrides: CatalogueSection | None = None
     #: the site's limits for GPUs, loss and pace
     reading_limits: ReadingLimits = field(default_factory=ReadingLimits)
+
+    @cached_property
+    def messages(self) -> MessageBook:
+        """The catalogue of messages with the site's entries."""
+        return messages_of(self.overrides)
 
     @property
     def no_job(self) -> bool:

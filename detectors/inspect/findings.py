@@ -1,13 +1,14 @@
 """A finding: one incident that a file shows, and its public JSON form."""
 
 from collections.abc import Iterable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Final, Literal
 
 import msgspec
 
 from detectors.inspect.context import Context
 from outrider.catalogue import FAULTS, RESPONSES, Culprit, Repair, Response
+from outrider.catalogue.message_book import Message
 from outrider.signals import Subject
 from outrider.wire import JsonObject
 
@@ -56,14 +57,16 @@ class FindingData(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True)
     Attributes:
         incident, t, votes: of the incident that a recorded trace leads to.
         unread_lines: serious lines that could not be read.
-        guessed: no rule knows the lines; the fault is a guess from their words.
+        message: the entry of the catalogue that explains the first line of the evidence.
+        advice: what that entry says to do.
     """
 
     incident: str | None = None
     t: float | None = None
     votes: dict[str, str] = {}
     unread_lines: int | None = None
-    guessed: bool = False
+    message: str | None = None
+    advice: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -73,6 +76,7 @@ class Finding:
     `next_steps` are the operator's first steps; the text output shows them, the JSON does not.
     `observed` is the explanation without its guess at the cause, for where the cause is known.
     `is_vague`: the rules know only that a process ended, not for what kind of reason.
+    `headline`: the first sentence of the explanation, if it says more than the class does.
     """
 
     fault: str
@@ -90,6 +94,7 @@ class Finding:
     data: FindingData = FindingData()  # noqa: RUF009 - immutable
     observed: str = ""
     is_vague: bool = False
+    headline: str = ""
 
     @property
     def height(self) -> int:
@@ -157,6 +162,37 @@ def finding(
         observed=observed,
         is_vague=is_vague,
     )
+
+
+def with_message(found: Finding, entry: Message, more: str = "") -> Finding:
+    """Return a finding with the meaning and the advice of a message, and `more` explanation."""
+    advice = entry.advice_for(found.subject)
+    return replace(
+        found,
+        explanation=entry.meaning + more,
+        headline=entry.headline,
+        next_steps=advice,
+        data=msgspec.structs.replace(found.data, message=entry.name, advice=advice),
+    )
+
+
+def message_finding(
+    entry: Message, subject: Subject, evidence: Iterable[EvidenceLine], more: str = ""
+) -> Finding:
+    """Return the finding that a message of the catalogue stands for."""
+    found = finding(
+        entry.fault,
+        subject,
+        "",
+        evidence=evidence,
+        culprit=entry.culprit,
+        response=entry.response,
+        repair=entry.repair,
+        layers=("application",) if entry.log == "job" else None,
+        decisive=False if entry.is_general or entry.culprit == "none" else None,
+        is_vague=entry.is_general,
+    )
+    return with_message(found, entry, more)
 
 
 def strongest_first(findings: Iterable[Finding]) -> list[Finding]:

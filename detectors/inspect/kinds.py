@@ -12,8 +12,8 @@ from typing import Final
 
 from detectors.inspect.context import Context
 from detectors.inspect.findings import Finding
-from detectors.inspect.guess import has_failure
 from detectors.inspect.sources import Source
+from detectors.inspect.unknown_lines import has_failure
 from outrider.errors import InputError
 from outrider.parsers.host_reports import read_host_report
 from outrider.parsers.kernel_log import KernelLog, relevant_lines
@@ -33,6 +33,7 @@ KINDS: Final[dict[str, str]] = {
     "train_log": "detectors.inspect.train_log:analyze",
     "metrics": "detectors.inspect.metrics:analyze",
     "dump": "detectors.inspect.dump:analyze",
+    "report": "detectors.inspect.report:analyze",
     "trace": "detectors.inspect.trace:analyze",
 }
 
@@ -107,7 +108,7 @@ def guess_kind(source: Source) -> str | None:
         return "dump"
     lines = text.count("\n") + 1
     metrics = len(_METRICS.findall(text))
-    if metrics * 2 > lines:
+    if metrics * 2 > lines or (metrics == lines - 1 and '="' in text):
         return "metrics"
     filled = [line for line in text.split("\n") if line.strip()]
     others = [line for line in filled if not _is_kernels(line)]

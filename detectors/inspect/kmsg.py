@@ -21,11 +21,13 @@ from outrider.parsers.kernel_log import (
     KernelLog,
     gpu_addresses,
     has_prefixes,
+    message_signal,
     new_filter,
     other_devices,
     relevant_lines,
 )
 from outrider.parsers.kernel_log_prefix import is_unread_report, split_record, split_wrapped
+from outrider.parsers.prefixes import origin
 from outrider.signals import Signal, Subject
 
 #: Machines in one pile of logs; further ones are left out, with a warning.
@@ -88,6 +90,7 @@ class _Machine:
         if is_code:
             self.codes[code_key(signal)] += 1
         what = signal.value if is_code else signal.data.get("event")
+        what = signal.data["name"] if what == "message" else what
         key = f"{signal.kind} {what} {signal.pci or signal.nic or signal.server}"
         seen = self.counts.get(key, 0)
         if len(self.counts) < _KEPT:
@@ -105,20 +108,23 @@ def analyze(sources: Sequence[Source], context: Context) -> list[Finding]:
     """Return the incidents that kernel logs show, machine by machine."""
     machines: dict[str | None, _Machine] = {}
     kept = 0
+    named_by_others: set[str | None] = set()
     for source in sources:
         bare = not has_prefixes(source.head_text)
-        log = KernelLog(bare=bare)
+        log = KernelLog(bare=bare, book=context.messages)
         source.is_understood = not bare
         is_report = "NVIDIA bug report log file" in source.head_text
         times = _first_times(source)
         host = None
-        known = new_filter()
+        known = new_filter(context.messages)
         for number, block in source.numbered_blocks():
             has_pcie = False
             for at, raw in relevant_lines(block, number, known):
                 signal = log.feed(raw)
-                if signal is None and (report := read_host_report(raw)) is not None:
+                if signal is None and (report := _service_report(raw, context)) is not None:
                     signal = msgspec.structs.replace(report, t=log.t, node=report.node or host)
+                    if report.node not in (None, origin(raw).node):
+                        named_by_others.add(report.node)
                 if signal is None:
                     if is_unread_report(raw):
                         line = EvidenceLine(line=at, text=raw.strip(), file=source.file)
@@ -127,8 +133,8 @@ def analyze(sources: Sequence[Source], context: Context) -> list[Finding]:
                 source.is_understood = True
                 has_pcie = has_pcie or signal.kind == "pcie"
                 # A line without a name belongs to the machine that the lines before it name.
-                host = signal.node or host
-                name = host or context.node
+                host = host if signal.node in named_by_others else signal.node or host
+                name = signal.node or host or context.node
                 if (machine := machines.get(name)) is None:
                     if len(machines) == MACHINES_MAX:
                         source.note_gap(f"has more than {MACHINES_MAX} machines: split it")
@@ -144,12 +150,21 @@ def analyze(sources: Sequence[Source], context: Context) -> list[Finding]:
             if b"NCCL WARN" in block or source.unread.job.count:
                 _keep_warnings(block.decode("utf-8", "replace"), number, source)
     # The site's name of a single machine takes precedence over the name in its log.
-    alone = context.node if len(machines) == 1 else None
+    alone = context.node if len(machines) == 1 and not named_by_others else None
     return [
         one
         for name, machine in machines.items()
         for one in _analyze_machine(alone or name, machine, context)
     ]
+
+
+def _service_report(line: str, context: Context) -> Signal | None:
+    """Return the signal of a line that a tool or service wrote, or None."""
+    if (report := read_host_report(line)) is not None:
+        return report
+    known = context.messages.find("service", line)
+    signal = message_signal(known, line) if known else None
+    return signal and msgspec.structs.replace(signal, node=signal.node or origin(line).node)
 
 
 def _first_times(source: Source) -> list[float]:

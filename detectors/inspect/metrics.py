@@ -1,6 +1,6 @@
 """The kind `metrics`: Prometheus text of dcgm-exporter, node_exporter and Outrider's agent."""
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 from typing import Final
 
@@ -10,6 +10,7 @@ from detectors.inspect.findings import Finding, finding, part_finding
 from detectors.inspect.metrics_signals import gpu_signal, gpu_signals, signals
 from detectors.inspect.metrics_table import Device, Table, read_table
 from detectors.inspect.replayed import Recording
+from detectors.inspect.report import Reported, by_subject
 from detectors.inspect.sources import Source
 from outrider.catalogue import FAULTS, Culprit
 from outrider.catalogue.codes import CodeBook, read_code
@@ -19,12 +20,31 @@ from outrider.signals import Subject
 def analyze(sources: Sequence[Source], context: Context) -> list[Finding]:
     """Return the incidents that pages of metrics show, one scrape or several."""
     table = read_table(sources, context)
+    for source in sources:
+        source.is_understood = table.kept > 0
     found = _replayed(table, context) + _silent(table, context)
+    found += by_subject(_fields(table, context), context)
     broken = any(
         one.fault.startswith("gpu.") and one.response in ("drain", "restart") for one in found
     )
     # A broken GPU is why the others wait.
     return found if broken else found + find_hang(table, context) + _old_xids(table, context)
+
+
+def _fields(table: Table, context: Context) -> Iterator[Reported]:
+    """Yield what the exporters of other vendors report at the last scrape, and before it."""
+    for device in table.gpus.values():
+        for (measure, name), series in device.series.items():
+            if measure != "field" or series.last is None:
+                continue
+            before = next((one for one in reversed(series.values) if one != series.last), None)
+            text = f"metrics {name}: {series.last:.0f}"
+            text += "" if before is None else f" after {before:.0f}"
+            match = context.messages.find("report", text)
+            if match is not None and match.message.role == "cause":
+                gpu = gpu_signal(device, 0.0, "gpu_state", {})
+                subject = Subject(node=gpu.node, gpu=gpu.gpu, pci=gpu.pci, uuid=gpu.uuid)
+                yield match.message, subject, series.evidence()
 
 
 def _old_xids(table: Table, context: Context) -> list[Finding]:

@@ -21,7 +21,14 @@ SignalLine = tuple[Signal, EvidenceLine]
 #: Counters of ports that the core's rules read.
 _COUNTERS: Final = frozenset(
     {*ERROR_RATES, *RETRAINS, "downed", "carrier_changes", "pause_sent", "pause_received"}
-    | {"receive_discards", "out_of_buffer", "remote_errors", "uncorrectable_lane"}
+    | {
+        "sequence_errors",
+        "ack_timeouts",
+        "receive_discards",
+        "out_of_buffer",
+        "remote_errors",
+        "uncorrectable_lane",
+    }
 )
 #: Port states of InfiniBand (sysfs `state`): 1 down, 2 init, 3 armed, 4 active, 5 active deferred.
 _ACTIVE: Final = (4, 5)
@@ -213,13 +220,18 @@ _NAMES: Final = {
     "pause_sent": "tx_pause",
     "pause_received": "rx_pause",
     "receive_discards": "rx_discards_phy",
+    "ack_timeouts": "local_ack_timeout_err",
 }
+_SEQUENCE_NAMES: Final = (("_adp_", "roce_adp_retrans"), ("implied", "implied_nak_seq_err"))
 
 
 def _counter_name(measure: str, part: str) -> str:
     """Return the counter's name as an agent would send it, apart for each series of one measure."""
     if measure == "uncorrectable_lane":
         return f"fec_uncorrectable_blocks_lane_{''.join(filter(str.isdecimal, part[-3:]))}"
+    if measure == "sequence_errors":
+        own = (name for word, name in _SEQUENCE_NAMES if word in part)
+        return next(own, "packet_seq_err")
     if measure in ("pause_sent", "pause_received") and "prio" in part:
         return f"{_NAMES[measure][:2]}_prio{part.partition('prio')[2][:1]}_pause"
     return _NAMES.get(measure, measure)
@@ -493,6 +505,7 @@ def _counted(device: Device) -> Iterator[tuple[int, float, EvidenceLine]]:
 
 def _gpu_counters(device: Device) -> Iterator[SignalLine]:
     """Yield counters when they changed, and their last value, as a collector does."""
+    pending = device.one("remap_pending")
     for (measure, part), series in device.series.items():
         if measure not in _GPU_COUNTERS:
             continue
@@ -507,7 +520,10 @@ def _gpu_counters(device: Device) -> Iterator[SignalLine]:
         for at, (t, value, _) in enumerate(series.points):
             if value is not None and (value != before or at == last):
                 before = value
-                yield gpu_signal(device, t, kind, {**data, name: int(value)}), series.evidence()
+                said = {**data, name: int(value)}
+                if measure == "remap_uncorrected" and pending is not None:
+                    said["pending"] = _at(pending, t)  # a collector reads both at once
+                yield gpu_signal(device, t, kind, said), series.evidence()
 
 
 def _gpu_states(device: Device) -> Iterator[SignalLine]:

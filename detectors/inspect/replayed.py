@@ -21,6 +21,7 @@ from detectors.inspect.findings import (
     XidMark,
     finding,
     soften,
+    with_message,
 )
 from detectors.replay.runner import Replay
 from outrider.catalogue import FAULTS, Culprit, Repair, Response
@@ -173,7 +174,7 @@ class Recording:
         asked = change.response
         if change.fault == "node.reboot" and asked == "restart" and self.context.job_name is None:
             asked = "page"  # whether a job ran there is not known
-        return finding(
+        judged = finding(
             change.fault,
             self._subject(change, [signal for signal, _ in behind]),
             self._explanation(change, marks),
@@ -187,6 +188,11 @@ class Recording:
             state="resolved" if healed else "open",
             next_steps=FAULTS[change.fault].first_commands,
         )
+        names = (one.data["name"] for one, _ in behind if one.data.get("event") == "message")
+        for entry in map(self.context.messages.named, names):
+            if entry is not None and change.explanation.startswith(entry.meaning):
+                return with_message(judged, entry)
+        return judged
 
     def _pieces(self, change: IncidentChange) -> list[Evidence]:
         """Return an incident's evidence, with what came after it was last reported."""

@@ -64,26 +64,26 @@ def _print_finding(one: Finding) -> None:
     known = FAULTS[one.fault]
     names = [f"{key} {name}" for key, name in one.subject.names().items() if name != "unknown"]
     place = f": {', '.join(names)}" if names else ""
-    what = click.style(f"{known.summary.rstrip('.')}{place}.", fg=_COLOURS.get(one.response))
+    title = one.headline or known.summary.rstrip(".")
+    what = click.style(f"{title}{place}.".translate(_CONTROL), fg=_COLOURS.get(one.response))
     click.echo(f"{click.style(what, bold=True)} {_certainty(one)}")
-    _print_field("why", one.explanation)
+    why = one.explanation.removeprefix(f"{one.headline}.").strip()
+    _print_field("why", why.translate(_CONTROL) or "This is what its report says:")
     _print_evidence(one)
     action = _action(one)
     _print_field("now", action)
     if not one.decisive and one.state == "open" and (more := _settles(one)):
         _print_field("to be sure", more)
     _print_next_steps(one, done=action)
-    _print_field(
-        "more", f"outrider explain {one.fault}   (response {one.response}, culprit {one.culprit})"
-    )
+    of_class = f"{one.fault}, " if one.data.message else ""
+    facts = f"{of_class}response {one.response}, culprit {one.culprit}"
+    _print_field("more", f"outrider explain {one.data.message or one.fault}   ({facts})")
     click.echo()
 
 
 def _certainty(one: Finding) -> str:
     if one.state == "resolved":
         return "It healed within the log."
-    if one.data.guessed:
-        return "A guess."
     if one.decisive:
         return "Certain."
     return "Possible." if one.culprit == "none" or one.response == "watch" else "Likely."
@@ -91,8 +91,6 @@ def _certainty(one: Finding) -> str:
 
 def _action(one: Finding) -> str:
     """Return what an operator does first."""
-    if one.data.guessed:
-        return "Read these lines and those around them before you change anything."
     if one.state == "resolved" or one.response in ("ignore", "watch"):
         return "Nothing. Look again if it happens more often."
     repair = _advice(one) or REPAIRS[one.repair]
@@ -105,7 +103,7 @@ def _action(one: Finding) -> str:
 def _advice(one: Finding) -> str | None:
     """Return the first step where the repair's name says too little, as part of a sentence."""
     known = FAULTS[one.fault]
-    if one.repair not in _GENERAL_REPAIRS:
+    if one.repair not in _GENERAL_REPAIRS and not one.headline:
         return None
     if one.next_steps and one.next_steps != known.first_commands:
         step = one.next_steps[0]
@@ -118,10 +116,10 @@ def _advice(one: Finding) -> str | None:
 
 def _settles(one: Finding) -> str | None:
     """Return which further source would confirm or refute a finding."""
-    if one.data.guessed:
-        return "inspect the logs of all ranks and the kernel log together: outrider inspect FOLDER"
     if one.culprit in ("app", "data"):
         return None
+    if one.headline and not (one.culprit in ("gpu", "link") and "hardware" not in one.layers):
+        return None  # a message has its own advice
     where = f"of {one.subject.node or 'that machine'}"
     if "hardware" not in one.layers:
         return f"inspect the kernel log {where} too: dmesg -x | outrider inspect -"
@@ -139,7 +137,9 @@ def _print_field(label: str, text: str, *, dim: bool = False) -> None:
 def _print_next_steps(one: Finding, done: str = "") -> None:
     steps = [step for step in one.next_steps if step[1:].rstrip(".") not in done]
     for number, step in enumerate(steps[:_STEPS_SHOWN]):
-        _print_field("" if number else "next", _with_names(step, one.subject))
+        _print_field(
+            "" if number else "next", step if one.headline else _with_names(step, one.subject)
+        )
 
 
 def _with_names(step: str, subject: Subject) -> str:

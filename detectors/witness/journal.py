@@ -247,7 +247,7 @@ RECALLED_SECONDS: Final = 60.0
 #: Evidence that no collector repeats.
 REPORTED_ONCE: Final = frozenset({"xid", "sxid", "process_exit", "kernel", "reclaim"})
 #: Signals that are kept themselves; `nvlink` and `pcie` only from the kernel log.
-EVENTS: Final = REPORTED_ONCE | {"collective_timeout", "collective_error"}
+EVENTS: Final = REPORTED_ONCE | {"collective_timeout", "collective_error", "rank_error"}
 KEPT_KINDS: Final = EVENTS | {"nvlink", "pcie", "phase", "snapshot"}
 #: How long they are kept, seconds; a rule waits a minute at most for a cause or a second layer.
 SIGNAL_KEPT_SECONDS: Final = 300.0

@@ -31,7 +31,7 @@ NOT_FROM_AGENTS: Final = frozenset({"heartbeat", "power", "maintenance", "witnes
 #: Sources that only witnesses, operators and the configuration have.
 NOT_OF_AGENTS: Final = frozenset({"operator", "witness", "site"})
 #: Kinds that are read in a log, which may be that of all ranks of a job.
-READ_IN_LOGS: Final = frozenset({"step", "collective_timeout", "collective_error"})
+READ_IN_LOGS: Final = frozenset({"step", "collective_timeout", "collective_error", "rank_error"})
 #: How long a signal waits for the members of its job, seconds. Agents report membership at once.
 WAIT_SECONDS: Final = 30.0
 #: How long a report of a job waits, seconds: agents repeat it every five minutes.

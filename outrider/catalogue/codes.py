@@ -19,6 +19,7 @@ from typing import Any, Final, Literal
 import msgspec
 
 from outrider.catalogue.faults import FAULTS, RESPONSES, Repair, Response
+from outrider.catalogue.message_book import MESSAGES, MessageBook, MessageEntry
 from outrider.errors import InputError
 from outrider.signals import RecoveryAction, Signal, XidPayload, validate
 
@@ -76,13 +77,19 @@ class CodeOverride(
 
 
 class CatalogueSection(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """Changes to the catalogue of Xids and SXids. `outrider explain xid 94` shows an entry.
+    """Changes to the catalogue of codes and messages. `outrider explain` shows an entry.
 
     ```toml
     [catalogue.xid.94]
     response = "drain"
     repair = "replace_part"
     why = "our provider replaces such GPUs"
+
+    [catalogue.message.scratch_lease]
+    literals = ["scratch lease expired"]
+    fault = "storage.hang"
+    meaning = "The job's lease of its scratch space has run out."
+    advice = ["Renew the lease, and submit the job again."]
     ```
     """
 
@@ -90,9 +97,11 @@ class CatalogueSection(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=
     xid: dict[str, CodeOverride] = {}
     #: Changes to SXids (errors of the NVSwitch driver), by number.
     sxid: dict[str, CodeOverride] = {}
+    #: Messages of the site, and changes to those of the catalogue, by name.
+    message: dict[str, MessageEntry] = {}
 
     def __post_init__(self) -> None:
-        if self.xid or self.sxid:
+        if self.xid or self.sxid or self.message:
             try:
                 CodeBook(self)
             except InputError as error:
@@ -109,6 +118,11 @@ def _load(name: str) -> dict[int, Code]:
     return {code.code: code for code in msgspec.json.Decoder(Code).decode_lines(text)}
 
 
+def messages_of(section: CatalogueSection | None) -> MessageBook:
+    """Return the catalogue of messages with the entries of a site."""
+    return MessageBook(section.message) if section is not None and section.message else MESSAGES
+
+
 class CodeBook:
     """The catalogue of codes with the site's overrides applied.
 
@@ -119,6 +133,7 @@ class CodeBook:
     def __init__(self, overrides: CatalogueSection | None = None) -> None:
         self._xids = _overridden(_load("xids.jsonl"), overrides.xid if overrides else {}, "xid")
         self._overrides = overrides
+        self.messages = messages_of(overrides)
         self._sxids: dict[int, Code] | None = None
 
     def xid(self, number: int) -> Code:

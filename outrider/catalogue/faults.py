@@ -42,6 +42,8 @@ class FaultClass:
         decisive: whether one clear signal confirms the fault, without evidence from another layer.
         witnesses: kinds of signals that indicate the fault, and how strongly: `decisive` (alone
             sufficient), `strong` (with another layer), `weak` (supporting only).
+        restart_helps: whether a job is restarted after a rank has ended with a message of this
+            class, whatever `response` says of the fault elsewhere. An entry may differ.
         advice: what operators do.
         first_commands: commands to start with; NODE, GPU, PCI, NIC, MOUNT and JOB stand for names.
         false_alarms: causes that look similar but are not this fault.
@@ -57,6 +59,7 @@ class FaultClass:
     decisive: bool
     summary: str
     meaning: str = ""
+    restart_helps: bool = True
     witnesses: dict[str, Strength] = field(default_factory=dict)
     advice: tuple[str, ...] = ()
     first_commands: tuple[str, ...] = ()

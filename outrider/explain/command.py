@@ -14,6 +14,7 @@ import click
 
 from outrider.catalogue.codes import UNKNOWN_SOURCE, CodeBook
 from outrider.catalogue.faults import FAULTS
+from outrider.catalogue.message_book import Message, MessageBook
 from outrider.catalogue.nccl import find_library_error, library_errors
 from outrider.cli.options import config_option
 from outrider.errors import InputError
@@ -23,6 +24,7 @@ from outrider.explain.entries import (
     explain_code,
     explain_fault,
     explain_library,
+    explain_message,
     runbook,
 )
 
@@ -71,8 +73,8 @@ def explain(words: tuple[str, ...], config: Path | None, as_json: bool) -> int:
     outrider explain gpu.nvlink
     outrider explain nccl "status=12"
 
-    [catalogue] in the configuration overrides codes. If there is no entry, prints similar ones and
-    exits 1.
+    [catalogue] in the configuration overrides codes and messages. If there is no entry, prints
+    similar ones and exits 1.
     """
     text = " ".join(words).strip()
     codes = _codes(config)
@@ -145,9 +147,24 @@ def find_entry(text: str, codes: CodeBook) -> Explanation | None:
         return explain_code(kind, number, codes) if known.source != UNKNOWN_SOURCE else None
     if text.lower() in FAULTS:
         return explain_fault(text.lower())
+    if (entry := _message(text, codes.messages)) is not None and not entry.is_general:
+        return explain_message(entry)
     message = re.sub(r"^nccl\s+", "", text, flags=re.IGNORECASE)
     found = find_library_error(message) if not text.isdecimal() else None
-    return explain_library(found) if found else None
+    if found is not None:
+        return explain_library(found)
+    return None if entry is None else explain_message(entry)
+
+
+def _message(text: str, book: MessageBook) -> Message | None:
+    """Return the entry with this name, or that of this line."""
+    from outrider.parsers.train_log import parse_line
+
+    record = parse_line(text, book=book)
+    of_machine = book.find("kernel", text) or book.find("service", text)
+    return (
+        book.named(text) or (record and record.entry) or (of_machine and of_machine.message) or None
+    )
 
 
 def find_similar(text: str, codes: CodeBook) -> list[Similar]:

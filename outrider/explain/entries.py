@@ -5,7 +5,9 @@ from typing import Any, Final, NotRequired, TypedDict, cast
 
 from outrider.catalogue.codes import Code, CodeBook
 from outrider.catalogue.faults import FAULTS, FaultClass, Repair, Response, fault
+from outrider.catalogue.message_book import Message
 from outrider.catalogue.nccl import LibraryError
+from outrider.signals import Subject
 
 #: What Outrider does for each response.
 DOES: Final[dict[str, str]] = {
@@ -28,6 +30,10 @@ REPAIRS: Final[dict[str, str]] = {
     "fix_storage": "fix the storage",
     "investigate": "find the cause first",
 }
+_RESTARTED: Final = (
+    "A job whose rank ends so is restarted on the same nodes, within its limit of restarts."
+)
+_NOT_RESTARTED: Final = "No restart is ordered for a job whose rank ends so: it would fail again."
 _ROLES: Final[dict[str, str]] = {
     "root": "the cause of a fault",
     "app": "an error in the program, unless the same GPU reports it with different programs",
@@ -139,6 +145,29 @@ def explain_fault(key: str) -> Explanation:
     return _without_empty(shown)
 
 
+def explain_message(message: Message) -> Explanation:
+    """Return the entry of a message."""
+    is_cause = message.role == "cause"
+    entry = FAULTS[message.fault or "job.planned_stop"]
+    rules = list(message.advice_for(Subject()))
+    if is_cause and message.log == "job":
+        rules.append(_RESTARTED if message.is_restarted else _NOT_RESTARTED)
+    shown: Explanation = {
+        "what": message.name,
+        "name": message.name,
+        "meaning": message.meaning,
+        "role": message.role,
+        "fault": entry.key,
+        "culprit": message.culprit or entry.culprit,
+        "decisive": entry.decisive,
+        "response": message.asks_for if is_cause else "ignore",
+        "repair": (message.repair or entry.repair) if is_cause else "none",
+        "rules": rules,
+        "source": message.source,
+    }
+    return shown
+
+
 def explain_library(entry: LibraryError) -> Explanation:
     """Return the entry of an NCCL error."""
     return {
@@ -229,7 +258,7 @@ The log lines and counters of an incident: `outrider incidents INCIDENT`.
 ## What Outrider does
 Response `{entry.response}`: {DOES[entry.response]}.
 In mode `observe` it takes no action; in mode `advise` an operator must approve it.
-
+{_exits(entry.key, codes)}
 Repair: `{entry.repair}` ({REPAIRS[entry.repair]}).
 
 ## First commands
@@ -253,6 +282,18 @@ Repair: `{entry.repair}` ({REPAIRS[entry.repair]}).
 
 def _list(texts: tuple[str, ...]) -> str:
     return "\n".join(f"- {text}" for text in texts)
+
+
+def _exits(key: str, codes: CodeBook) -> str:
+    """Return a paragraph about ranks that end with a message of this fault; empty if none does."""
+    messages = [one for one in codes.messages.of("job") if one.fault == key and one.role == "cause"]
+    if not messages:
+        return ""
+    lines = ["", "A rank's own message can name this fault. That takes no node out of service."]
+    for text, is_restarted in ((_RESTARTED, True), (_NOT_RESTARTED, False)):
+        names = [f"`{one.name}`" for one in messages if one.is_restarted == is_restarted]
+        lines += [f"{text} Messages: {', '.join(names)}."] if names else []
+    return "\n".join([*lines, "Their meaning and advice: `outrider explain NAME`.", ""])
 
 
 def _xids(key: str, codes: CodeBook) -> str:

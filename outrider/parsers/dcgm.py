@@ -74,6 +74,17 @@ _OUTRIDER: Final[dict[str, tuple[str, str | None, float]]] = {
     "outrider_gpu_pcie_width_max": ("pcie_width_max", None, 1.0),
     "outrider_gpu_recovery_action": ("recovery_action", None, 1.0),
 }
+#: Series of the Ascend and AMD exporters that `catalogue/messages/reports.toml` judges. The AMD
+#: exporter may be set to put `amd_` before its names.
+_OF_OTHER_VENDORS: Final = frozenset(
+    {
+        "npu_chip_info_health_status",
+        "npu_chip_info_link_status",
+        "npu_chip_info_network_status",
+        "gpu_health",
+        "gpu_ecc_uncorrect_total",
+    }
+)
 _RENAMED: Final = {
     "ecc_life_corrected": "ecc_corrected_life",
     "ecc_life_uncorrected": "ecc_uncorrected_life",
@@ -120,6 +131,8 @@ def gpu_measure(name: str, labels: dict[str, str]) -> tuple[str, str, float] | N
             labels.get("xid", "") if measure == "xid_count" else name + labels.get("GPU_I_ID", "")
         )
         return measure, part, 1.0
+    if (plain := name.removeprefix("amd_")) in _OF_OTHER_VENDORS:
+        return "field", plain, 1.0
     if name.startswith("outrider_gpu_"):
         if not (entry := _OUTRIDER.get(name)):
             return None
@@ -143,13 +156,13 @@ def gpu_labels(labels: dict[str, str]) -> GpuLabels:
 
     Label names differ between versions of the exporter.
     """
-    index = labels.get("gpu", "")
+    index = labels.get("gpu") or labels.get("gpu_id") or labels.get("id", "")
     pod = labels.get("exported_pod") or labels.get("pod")
     return GpuLabels(
         host=labels.get("node") or labels.get("Hostname") or labels.get("hostname") or None,
         instance=labels.get("instance"),
         gpu=int(index) if index.isdecimal() else None,
         uuid=labels.get("UUID") or labels.get("uuid") or labels.get("gpu_uuid") or None,
-        pci=labels.get("pci_bus_id") or labels.get("pci") or None,
+        pci=labels.get("pci_bus_id") or labels.get("pcie_bus_info") or labels.get("pci") or None,
         workload=pod or labels.get("exported_container") or labels.get("container") or None,
     )

@@ -19,6 +19,9 @@ from outrider.parsers.train_log_rule import Gate, Gates, Groups, Record, first_r
 from outrider.signals import Signal
 
 _PCI: Final = r"(?P<pci>[0-9a-fA-F]{4,8}:[0-9a-fA-F]{2}:[0-9a-fA-F]{2})"
+#: A controller reports on the node that it names, not on its own.
+_NAMED_NODE: Final = r"\b[Nn]ode(?:Name)?[ =](?P<node>[\w.-]{1,120})"
+_FEWER_GPUS: Final = r"count (?:reported lower|too low)"
 
 
 def _event(name: str) -> Callable[[Groups], Groups]:
@@ -52,7 +55,8 @@ _DIAGNOSES: Final[Gates] = (
     _diagnosis("gpu.missing", "communicate with the NVIDIA driver"),
     _diagnosis("gpu.missing", "nvml error: driver not loaded"),
     _diagnosis("gpu.missing", "NVML: Driver Not Loaded"),
-    _diagnosis("gpu.missing", "gres/gpu count", r"count (?:reported lower|too low)"),
+    _diagnosis("gpu.missing", "gres/gpu count", rf"{_NAMED_NODE}.{{0,80}}{_FEWER_GPUS}"),
+    _diagnosis("gpu.missing", "gres/gpu count", rf"{_FEWER_GPUS}(?:.{{0,60}}{_NAMED_NODE})?"),
     _diagnosis("node.fabric", "fabric manager ", r"fabric manager .{0,120}(?:invalid|fail)"),
     _diagnosis("gpu.driver_hang", "driver error: timed out"),  # of the container toolkit
     _diagnosis("gpu.driver_hang", "driver rpc error: timed out"),

@@ -10,6 +10,7 @@ from typing import Final
 
 import msgspec
 
+from outrider.catalogue.message_book import MESSAGES, MessageBook, MessageMatch
 from outrider.parsers.host_kernel_messages import RULES, BlockedTask, FirmwareRecord, kernel_signal
 from outrider.parsers.host_reports import HOST_TEXTS
 from outrider.parsers.kernel_log_prefix import names_program, split_record, split_wrapped
@@ -22,6 +23,7 @@ from outrider.signals import Signal, SignalData
 _PCI: Final = re.compile(
     r"(?:PCI:)?([0-9a-fA-F]{4,8}:[0-9a-fA-F]{2}:[0-9a-fA-F]{2})(?:\.[0-9a-fA-F])?"
 )
+_DEVICE: Final = re.compile(r"[\w-]{1,30} [0-9a-f:]{10,16}\.[0-7]")
 _IDENTITY: Final = re.compile(
     r"NVRM: GPU at (?:PCI:)?([0-9a-fA-F:]{10,16})(?:\.[0-9a-f])?: (GPU-[0-9a-fA-F-]{8,40})"
 )
@@ -46,6 +48,23 @@ def _address(text: str) -> str | None:
         return None
     domain, bus, device = match[1].lower().split(":")
     return f"{int(domain, 16):04x}:{bus}:{device}"
+
+
+def message_signal(found: MessageMatch, text: str) -> Signal | None:
+    """Return the signal of a line that an entry of the catalogue knows; None if it is no cause."""
+    entry, parts = found
+    if entry.role != "cause":
+        return None
+    device = _DEVICE.match(text)  # as drivers begin their messages
+    return kernel_signal(
+        "message",
+        text,
+        data={"name": entry.name},
+        node=parts.get("node"),
+        gpu=int(parts["gpu"]) if "gpu" in parts else None,
+        pci=_address(parts.get("pci") or (device[0] if device else "")),
+        nic=parts.get("nic"),
+    )
 
 
 def _read_identity(text: str) -> Signal | None:
@@ -93,7 +112,6 @@ _DRIVER_DIAGNOSES: Final = (
     ("GPU is probably locked", "gpu.driver_hang"),
     ("Error while waiting for GPU progress", "gpu.driver_hang"),
     ("uvm encountered global fatal error", "gpu.other"),
-    ("Event logged [IO_PAGE_FAULT", "gpu.pcie"),
 )
 
 #: A line without any of these is irrelevant and is skipped by a plain search.
@@ -115,9 +133,13 @@ class KernelLog:
         bare: accept lines without a known prefix as the kernel's (`dmesg -t`, or a log inside
             another program's lines).
         user_records: accept records that a process wrote to /dev/kmsg; for end-to-end tests.
+        book: the catalogue of messages, which is asked before the parsers.
     """
 
-    def __init__(self, *, bare: bool = False, user_records: bool = False) -> None:
+    def __init__(
+        self, *, bare: bool = False, user_records: bool = False, book: MessageBook = MESSAGES
+    ) -> None:
+        self._book = book
         self._bare = bare
         self._user_records = user_records
         #: Address of a lost GPU, and how many records may still follow.
@@ -164,6 +186,8 @@ class KernelLog:
         if self._lost_gpu:
             pci, left = self._lost_gpu
             self._lost_gpu = (pci, left - 1) if left > 0 else None
+        if (known := self._book.find("kernel", message)) is not None:
+            return message_signal(known, message)
         if message.startswith(("NVRM: Xid (", "Xid (", "nvidia_dev_xid: Xid (")):
             return parse_xid(message.removeprefix("nvidia_dev_xid: "))
         if "SXid (" in message:
@@ -251,6 +275,6 @@ def relevant_lines(
         yield first_line + number, without_mentions(text)
 
 
-def new_filter() -> LineFilter:
+def new_filter(book: MessageBook = MESSAGES) -> LineFilter:
     """Return a filter for the blocks of one kernel log."""
-    return LineFilter(LITERALS, HEXADECIMAL)
+    return LineFilter(LITERALS + book.literals("kernel", "service"), HEXADECIMAL)

@@ -163,11 +163,6 @@ NCCL_GATES: Final[Gates] = (
         ),
         rule("ib_call", "Call to ibv_", r"Call to (?P<call>ibv_\w{1,40}) failed"),
         rule("shm_full", "No space left on device"),
-        rule(
-            "usage_error",
-            "shm_open failed : Permission",
-            convert=lambda _: {"why": "its user may not write to /dev/shm"},
-        ),
         rule("ib_call", "NET/OFI", r"NET/OFI .{0,160}(?:RC: -|failed: )"),
         rule("code_mismatch", "essage truncated"),
         rule("code_mismatch", "posted incorrect receive info"),

@@ -36,6 +36,10 @@ _COUNTERS: Final[dict[str, str]] = {
     "packet_seq_err": "sequence_errors",
     "implied_nak_seq_err": "sequence_errors",
     "roce_adp_retrans": "sequence_errors",
+    "packet_sequence_errors": "sequence_errors",
+    "implied_nak_seq_errors": "sequence_errors",
+    "roce_adp_retransmits": "sequence_errors",
+    "local_ack_timeout_errors": "ack_timeouts",
     "seq_err_naks_rcvd": "sequence_errors",
     "out_of_sequence": "reordered",  # adaptive routing does that on purpose
     "rnr_nak_retry_err": "not_ready",

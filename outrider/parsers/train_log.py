@@ -2,15 +2,19 @@
 
 `parse_line` and `Scanner` serve `outrider inspect` and the agent's log collector; `to_signal`
 converts a record for the witness. The rules are in `nccl.py` and in the `train_log_*.py` modules,
-one for each group of programs that print the lines.
+one for each group of programs that print the lines. What a line means is in the catalogue of
+messages.
 """
 
 from collections.abc import Callable
+from functools import partial
 from typing import Final
 
 import msgspec
 
+from outrider.catalogue.message_book import MESSAGES, MessageBook
 from outrider.parsers.host_reports import HOST_GATES, host_signal
+from outrider.parsers.job_messages import with_entry
 from outrider.parsers.line_filter import LineFilter
 from outrider.parsers.nccl import NCCL_GATES
 from outrider.parsers.prefixes import YEAR_UNKNOWN, last_message
@@ -91,24 +95,43 @@ _BARE_GATES: Final = tuple((one[0].translate(_NO_DIGITS), one) for one in GATES)
 #: Forms of lines (without their digits) whose gates are remembered, and the longest of them.
 _FORMS_MAX: Final = 2000
 _FORM_CHARS_MAX: Final = 400
+#: Lines above an error in which its traceback is looked for.
+_LINES_ABOVE: Final = 25
 
 
 class Scanner:
     """Finds the records in blocks of a log at the speed of a plain search."""
 
-    def __init__(self, year: int = YEAR_UNKNOWN) -> None:
+    def __init__(self, year: int = YEAR_UNKNOWN, book: MessageBook = MESSAGES) -> None:
         self._year = year
-        self._filter = LineFilter(_SEARCHED)
+        self._book = book
+        self._filter = LineFilter(_SEARCHED + book.literals("job", "service"))
         self._steps = StepParser()
         self._gates: dict[str, Gates] = {}
 
-    def feed(self, block: bytes) -> list[tuple[int, Record]]:
-        """Return the records of a block of whole lines, each with its line number from 0."""
+    def feed(self, block: bytes, before: bytes = b"") -> list[tuple[int, Record]]:
+        """Return the records of a block of whole lines, each with its line number from 0.
+
+        Args:
+            before: the block before it, in which a traceback may begin.
+        """
         found = []
+        lines: list[bytes] = []
+
+        def above(number: int) -> str:
+            if not lines:
+                lines.extend(block.split(b"\n"))
+            near = lines[max(number - _LINES_ABOVE, 0) : number]
+            if missing := _LINES_ABOVE - len(near):
+                near = before.rsplit(b"\n", missing + 1)[-missing - 1 :] + near
+            return b"\n".join(near).decode("utf-8", "replace")
+
         for number, line in self._filter.lines(block):
             text = _both_ends(last_message(line.decode("utf-8", "replace")))
             record = _parse_step(text, self._year, self._steps.parse)
-            record = record or first_record(text, self._gates_of(text), self._year)
+            if record is None:
+                form = first_record(text, self._gates_of(text), self._year)
+                record = with_entry(form, text, self._book, self._year, partial(above, number))
             if record is not None:
                 found.append((number, record))
         return found
@@ -140,15 +163,17 @@ def _without_repeats(gates: list[Gate]) -> Gates:
     return tuple(kept.values())
 
 
-def parse_line(line: str, year: int = YEAR_UNKNOWN) -> Record | None:
+def parse_line(line: str, year: int = YEAR_UNKNOWN, book: MessageBook = MESSAGES) -> Record | None:
     """Return the record that a line gives, or None.
 
     Args:
         line: one line, without its newline.
         year: the year of time stamps without one.
+        book: the catalogue of messages.
     """
     line = _both_ends(last_message(line))
-    return _parse_step(line, year, parse_step) or first_record(line, GATES, year)
+    step = _parse_step(line, year, parse_step)
+    return step or with_entry(first_record(line, GATES, year), line, book, year)
 
 
 def _parse_step(line: str, year: int, parse: Callable[[str, int], Record | None]) -> Record | None:

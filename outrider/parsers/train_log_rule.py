@@ -13,6 +13,7 @@ from typing import Final
 
 import msgspec
 
+from outrider.catalogue.message_book import Message
 from outrider.parsers.mentions import without_mentions
 from outrider.parsers.prefixes import origin, stamp, visible_text
 from outrider.signals import StepPayload
@@ -110,7 +111,7 @@ class Record(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, gc=F
     `wall` is in seconds since 1970 on the printer's clock, whose time zone is unknown; with
     `yearless`, the year is a guess. `rank`, `node`, `gpu`, `pid` and `local_rank` identify the
     printer of the line, unless the line names the process that it is about. A step line has a
-    `step`, every other line has `details`.
+    `step`, every other line has `details`. `entry`: what the catalogue knows of the line.
     """
 
     what: str
@@ -124,6 +125,7 @@ class Record(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, gc=F
     yearless: bool = False
     details: Details = NO_DETAILS
     step: Step | None = None
+    entry: Message | None = None
 
 
 #: The text of each named group that a pattern found.

@@ -586,6 +586,9 @@ class SideThread(threading.Thread):
                 step=self._progress.finished + 1,
             )
             self._connection.poll(now)
+        elif self._connection is not None:
+            self._connection.notify("rank_error", None, failure.text)
+            self._connection.poll(now)
         self._snapshotter.copy("exception")
         self._hold_until = now
         if failure.communication and self._awaits_command():

@@ -15,6 +15,8 @@ from collectors.runtime.types import (
     RankUpdate,
     Readings,
 )
+from outrider.catalogue.message_book import MessageEntry
+from outrider.config.catalogue import CatalogueSection
 from outrider.config.collectors import CollectorsSection, LogEntry
 from outrider.signals import Signal
 from tests.support.wrapped_logs import AROUND_LINES
@@ -43,7 +45,9 @@ class Bench:
             train_logs=(LogEntry(glob=f"{self.logs}/*.jsonl", job="j9"),),
         )
         self.collector = Logs(
-            CollectorContext(node="n1", boot="b", state_dir=str(self.folder), section=section),
+            CollectorContext(
+                node="n1", boot="b", state_dir=str(self.folder), section=section, **more
+            ),
             CallTracker(),
         )
 
@@ -66,6 +70,17 @@ class Bench:
 @pytest.fixture
 def bench(tmp_path: Path) -> Bench:
     return Bench(tmp_path)
+
+
+def test_reports_errors_of_the_catalogue_and_of_the_site(bench: Bench) -> None:
+    lease = MessageEntry(literals=("lease ran out",), fault="storage.hang", meaning="It is over.")
+    bench.start(catalogue=CatalogueSection(message={"lease": lease}))
+    bench.read()
+    bench.write("j1/rank3.log", "the lease ran out\nRuntimeError: CUDA out of memory\n")
+    assert [(one.kind, one.job, one.rank, one.data["message"]) for one in bench.read()] == [
+        ("rank_error", "j1", 3, "lease"),
+        ("rank_error", "j1", 3, "cuda_out_of_memory"),
+    ]
 
 
 def test_reports_watchdog_timeout_with_job_and_rank(bench: Bench) -> None:

@@ -27,9 +27,13 @@ PROTECTION = (
 
 
 def test_refused_local_memory_is_neither_the_program_nor_the_link(tmp_path: Path) -> None:
-    one = answer(tmp_path, "train_log", PROTECTION.format(4))
+    at_start = answer(tmp_path, "train_log", PROTECTION.format(4))
+    assert (at_start.fault, at_start.culprit) == ("job.start_failed", "node")
+    one = answer(tmp_path, "train_log", "step 1 loss 2.0\n" + PROTECTION.format(4))
     assert (one.fault, one.culprit, one.repair) == ("job.rank_exit", "none", "investigate")
-    both = answer(tmp_path, "train_log", PROTECTION.format(4) + PROTECTION.format(12))
+    both = answer(
+        tmp_path, "train_log", "step 1 loss 2.0\n" + PROTECTION.format(4) + PROTECTION.format(12)
+    )
     assert both.fault == "link.errors"
 
 

@@ -6,7 +6,8 @@ the machines; the job stops where the log reports a fault that stops a job.
 
 `inspect` judges in hindsight, so it does not wait for evidence that a file cannot hold. Live
 witnesses do. For the fixtures in `AWAITED` both halves are checked: they hold back without that
-evidence, and give the answer of `inspect` with it. No fixture is exempt.
+evidence, and give the answer of `inspect` with it. Training logs with errors are compared in
+`test_same_cause_live.py`.
 """
 
 from collections.abc import Callable, Iterable, Sequence

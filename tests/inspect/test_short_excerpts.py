@@ -9,8 +9,6 @@ from click.testing import CliRunner, Result
 from inspect_cases import steps
 
 from detectors.inspect.command import inspect
-from detectors.inspect.guess import vocabulary
-from outrider.catalogue import FAULTS
 
 WARN = "n1:71:90 [0] init.cc:12 NCCL WARN "
 KERNEL = "[9000.500000] "
@@ -22,7 +20,7 @@ EXCERPTS = {
         "fit.py: error: unrecognized arguments: --rate",
         "python3: can't open file 'fit.py': [Errno 2] No such file or directory",
         "There are not enough slots available in the system to satisfy the 64",
-        "Exception: the vocabulary has no padding",
+        "F0102 03:04:05.6 7 layer.cc:8] Check failed: rows > 0",
         "RuntimeError: CUDA error: CUBLAS_STATUS_NOT_INITIALIZED when calling `cublasCreate`",
         "ValueError: cannot convert float NaN to integer",
         "RuntimeError: CUDA error: initialization error",
@@ -70,6 +68,7 @@ EXCERPTS = {
         "Epoch 3:  10%|#    | 9/90 [00:03<00:30, train_loss=nan]",
     ],
     "job.rank_exit": [
+        "Exception: the vocabulary has no padding",
         "ProcessExitedException: process 3 terminated with signal SIGKILL",
         "RuntimeError: [gloo/pair.cc:1] Connection closed by peer [10.0.0.2]:4000\n" * 3,
         "RuntimeError: [gloo/transport/tcp/pair.cc:1] Connection closed by peer [10.0.0.2]:4000",
@@ -183,11 +182,6 @@ def test_says_why_a_job_ended_that_did_not_fail(tmp_path: Path) -> None:
     assert "its time limit was reached" in result.stdout
 
 
-def test_error_of_a_driver_without_a_rule_is_pointed_out(tmp_path: Path) -> None:
-    result = run(tmp_path, KERNEL + "NVRM: something entirely new has failed")
-    assert result.stdout.startswith("The driver reported another GPU error. A guess.")
-
-
 def test_words_of_the_driver_beside_its_xid_are_one_incident(tmp_path: Path) -> None:
     xid = "NVRM: Xid (PCI:0000:3b:00): 119, Timeout after 6s of waiting for RPC response from GPU0"
     text = f"{EXCERPTS['gpu.gsp_hang'][0]}\n{KERNEL}{xid}"
@@ -203,61 +197,30 @@ def test_state_that_a_job_prints_at_its_start_explains_nothing(tmp_path: Path, s
     assert json.loads(crashed.stdout.splitlines()[0])["fault"] == "job.app_error"
 
 
-#: Lines that no rule knows, or of which the rules know only that a process ended.
-GUESSES = {
-    "gpu.fallen_off_bus": "XID 79 occurred on gpu 2",
-    "gpu.nvlink": "kernel: NVRM: Xid (PCI:...): 74, fatal error",
-    "gpu.missing": "modprobe: ERROR: could not insert 'nvidia': No such device",
-    "node.hung": "error: step ended DUE TO JOB NOT ENDING WITH SIGNALS",
-    "node.limit": "OSError: [Errno 24] Too many open files",
-    "nic.down": KERNEL + "mlx4_core 0000:03:00.0: fatal condition",
-    "job.oom": "RuntimeError: tensor.h 16\nthe pool ran out of device memory",
-    "job.start_failed": "TimeoutError: [Errno 110] Connection timed out",
-    "job.rank_exit": "=   BAD TERMINATION OF ONE OF YOUR APPLICATION PROCESSES",
-    "job.app_error": "F0102 03:04:05.6 7 layer.cc:8] Check failed: rows > 0",
-}
+FATAL = "F0102 03:04:05.6 7 layer.cc:8] the moon is in the wrong phase"
 
 
-@pytest.mark.parametrize("fault", GUESSES)
-def test_guess_names_the_fault_and_blames_nothing(tmp_path: Path, fault: str) -> None:
-    result = run(tmp_path, GUESSES[fault], "--json")
-    found = json.loads(result.stdout.splitlines()[0])
-    assert (found["fault"], found["data"]) == (fault, {"guessed": True})
-    assert (found["culprit"], found["response"], result.return_value) == ("none", "page", 1)
-
-
-def test_guess_quotes_the_end_of_a_long_log_with_its_line_number(tmp_path: Path) -> None:
-    text = "INFO reading the next file\n" * 30_000 + GUESSES["job.app_error"]
-    assert "line 30001  F0102" in run(tmp_path, text).stdout
-
-
-def test_weak_guess_about_an_unknown_log_is_no_success(tmp_path: Path) -> None:
-    result = run(tmp_path, "the tokenizer could not be built")
-    assert "A guess." in result.stdout and "only a guess" in str(result.exception)
-
-
-def test_guess_after_a_planned_stop_needs_no_operator(tmp_path: Path) -> None:
-    result = run(tmp_path, f"{TIME_LIMIT}\n{GUESSES['node.hung']}")
-    assert (result.return_value, "node.hung" in result.stdout) == (0, True)
+def test_unknown_end_of_a_long_log_is_quoted_with_its_line_number(tmp_path: Path) -> None:
+    result = run(tmp_path, "INFO reading the next file\n" * 30_000 + FATAL)
+    assert result.return_value == 1 and "line 30001  F0102" in result.stdout
 
 
 @pytest.mark.parametrize(
-    ("fault", "text"),
+    "text",
     [
-        ("job.snapshot_failed", "saving checkpoint to a.pt\nerror: wrote 3 blocks instead of 4"),
-        ("storage.errors", KERNEL + "block nvme0n1: no usable path - requeuing I/O"),
-        ("gpu.driver_hang", KERNEL + " uvm_ioctl+0x10/0x20 [nvidia_uvm]"),
-        ("gpu.gsp_hang", KERNEL + " _kgspRpcRecvPoll+0x10/0x20 [nvidia]"),
-        ("node.reported", KERNEL + "acme0: fatal condition"),
+        "XID 79 occurred on gpu 2",
+        "saving checkpoint to a.pt\nerror: wrote 3 blocks instead of 4",
+        KERNEL + "block nvme0n1: no usable path - requeuing I/O",
+        KERNEL + " uvm_ioctl+0x10/0x20 [nvidia_uvm]",
+        KERNEL + "acme0: fatal condition",
+        KERNEL + "NVRM: kflcnDump_IMPL: TRACE: 03 = 0x5c366c0",
+        f"{KERNEL}usb: new device\n" * 200 + f"{KERNEL}Sending NMI from CPU 7 to CPUs 9:",
     ],
+    ids=lambda text: text[-40:],
 )
-def test_weak_guess_about_a_known_log_is_no_success(tmp_path: Path, fault: str, text: str) -> None:
+def test_unknown_failure_is_quoted_and_is_no_success(tmp_path: Path, text: str) -> None:
     result = run(tmp_path, text, "--json")
-    assert (result.return_value, json.loads(result.stdout)["fault"]) == (2, fault)
-
-
-def test_topics_are_faults_of_the_catalogue() -> None:
-    assert {topic.fault for topic in vocabulary().topics} <= FAULTS.keys()
+    assert result.stdout == "" and text[-20:] in str(result.exception)
 
 
 def test_job_without_a_gpu_drains_no_node(tmp_path: Path) -> None:
@@ -305,7 +268,6 @@ def test_names_the_host_after_a_date_in_brackets(tmp_path: Path) -> None:
             "Received Signals.SIGTERM death signal\nTraceback (most recent call last):",
             "job.planned_stop",
         ),
-        ("/scratch is over 95% full. Writes will fail if it grows.", "storage.full"),
         ("Barrier timed out. Id: [Init]Wait_for_all_tasks_to_register", "job.start_failed"),
     ],
 )
@@ -321,25 +283,11 @@ def answers(tmp_path: Path, text: str) -> list[tuple[str, str]]:
 
 
 @pytest.mark.parametrize("redrawn", [1, 20_000])
-@pytest.mark.parametrize("message", ["KeyError: 'labels'", GUESSES["job.app_error"], TIME_LIMIT])
+@pytest.mark.parametrize("message", ["KeyError: 'labels'", FATAL, TIME_LIMIT])
 def test_message_behind_a_progress_bar_is_read(tmp_path: Path, message: str, redrawn: int) -> None:
     bar = "\rEpoch 1:  9%|#     | 66/704 [00:30<04:54,  2.17it/s, loss=4.6, step=66]"
     found = json.loads(run(tmp_path, bar * redrawn + message, "--json", "--all").stdout)
     assert found["evidence"] == [{"line": 1, "text": message}]
-
-
-@pytest.mark.parametrize(
-    ("losses", "faults"),
-    [
-        ("2.2 2.1 6.5 3.0", ["job.loss_spike"]),
-        ("4.6 4.6 4.6 4.6", ["job.loss_stagnant"]),
-        ("1.3 1.2 0.0 0.0", ["job.loss_nan"]),
-        ("9.1 4.0 4.2 1.1", []),
-    ],
-)
-def test_few_losses_give_a_guess(tmp_path: Path, losses: str, faults: list[str]) -> None:
-    text = "\n".join(f"Epoch 3, loss: {loss}" for loss in losses.split())
-    assert answers(tmp_path, text) == [(fault, "none") for fault in faults]
 
 
 @pytest.mark.parametrize(
@@ -363,7 +311,7 @@ def test_firmware_record_is_judged_by_its_section(
     ],
 )
 def test_only_a_link_that_has_worked_is_blamed(tmp_path: Path, error: str) -> None:
-    assert answers(tmp_path, WARN + error) == [("job.start_failed", "app")]
+    assert answers(tmp_path, WARN + error) == [("job.start_failed", "none")]
     assert answers(tmp_path, steps(1, 5) + WARN + error) == [("link.errors", "link")]
 
 
@@ -435,11 +383,7 @@ def test_what_a_user_can_cause_blames_no_part(
         ),
         (f"{KERNEL}CMCI storm detected: switching to poll mode", "node.memory"),
         (f"{KERNEL}SPL: WARNING: Pool 'a' had an uncorrectable I/O failure", "storage.errors"),
-        ("ResourceExhaustedError: /runs/a.ckpt-6.tempstate1", "storage.full"),
         ("failed to create user namespace: No space left on device", "node.limit"),
-        ('Thread 1 "a" received signal CUDA_EXCEPTION_1, Lane Illegal Address.', "job.app_error"),
-        ("Test loss=0.901449441\nTrain loss=0.95\n" * 3, "job.loss_stagnant"),
-        ("{'loss': 0.0, 'epoch': 2.0}\n{'loss': 0.0, 'epoch': 5.0}", "job.loss_nan"),
         ("the spot VM of the job was preempted", "node.reclaim"),
         ("NvmlError: LIB_RM_VERSION_MISMATCH", "node.driver_mismatch"),
         (
@@ -484,44 +428,6 @@ def test_report_that_wrong_settings_give_too_blames_a_part_only_with_proof(
 ) -> None:
     assert answers(tmp_path, report) == [(fault, "none")]
     assert answers(tmp_path, proven) == [(fault, part)]
-
-
-def overflows(*scales: int) -> str:
-    line = "OVERFLOW! Rank 0 Skipping step. Attempted loss scale: {}, reducing to {}\n"
-    return "".join(line.format(2 * scale, scale) for scale in scales)
-
-
-def broadcasts(*counts: int) -> str:
-    line = "n1:7:7 [{}] NCCL INFO Broadcast: opCount 0 sendbuff 0x7f count {} datatype 6\n"
-    return "".join(line.format(rank, count) for rank, count in enumerate(counts))
-
-
-GPU_COUNTS = "Capacity:\n  nvidia.com/gpu:  8\nAllocatable:\n  nvidia.com/gpu:  {}\n"
-GDB = "Thread 2 (Thread 0x7f00 (LWP 9)):\n#0  0x7f01 in poll ()\n#1  0x7f02 in PMPI_Barrier ()\n"
-
-
-@pytest.mark.parametrize(
-    ("fault", "odd", "ordinary"),
-    [
-        ("job.loss_nan", overflows(32, 16, 8, 4), overflows(65536, 32768, 16384)),
-        ("job.loss_spike", "step 1 loss 2.2\nstep 2 loss 11.0", "step 1 loss 2.2\nstep 2 loss 5.0"),
-        ("job.desync", broadcasts(9, 53, 53), broadcasts(53, 53, 53)),
-        ("gpu.missing", GPU_COUNTS.format(7), GPU_COUNTS.format(8)),
-        ("job.hang", GDB, f'Thread 2 "python" received signal SIGSEGV\n{GDB}'),
-        ("storage.full", "OutOfDisk   True   kubelet", "OutOfDisk   False   kubelet"),
-        ("gpu.pcie", f"{KERNEL}nvidia 0000:07:00.0: AMD-Vi: Event logged [IO_PAGE_FAULT]", KERNEL),
-        (
-            "node.hung",
-            f"{KERNEL}usb: new device\n" * 200 + f"{KERNEL}Sending NMI from CPU 7 to CPUs 9:",
-            f"{KERNEL}usb: new device\n" * 200,
-        ),
-    ],
-)
-def test_fault_without_a_word_of_failure_is_told_from_the_ordinary(
-    tmp_path: Path, fault: str, odd: str, ordinary: str
-) -> None:
-    assert [found for found, _ in answers(tmp_path, odd)] == [fault]
-    assert fault not in dict(answers(tmp_path, ordinary))
 
 
 @pytest.mark.parametrize(
@@ -581,7 +487,6 @@ def test_report_that_a_healthy_machine_can_give_blames_no_part(
 
 
 BOOT = "Nov 23 23:48:53 n1 kernel: Linux version 6.1.0 (gcc)\n"
-LINK_UP = f"{KERNEL}mlx5_core 0000:01:00.1 eth1: Link up\n"
 
 
 @pytest.mark.parametrize(
@@ -591,12 +496,6 @@ LINK_UP = f"{KERNEL}mlx5_core 0000:01:00.1 eth1: Link up\n"
             "node.reboot",
             f"Nov 23 23:44:32 n1 kernel: sdb: sdb1\n{BOOT}",
             f"Nov 23 23:48:53 n1 kernel: Initializing cgroup subsys cpu\n{BOOT}",
-        ),
-        ("link.flapping", LINK_UP * 4, LINK_UP),
-        (
-            "gpu.gsp_hang",
-            f"{KERNEL}NVRM: kflcnDump_IMPL: TRACE: 03 = 0x5c366c0",
-            f"{KERNEL}NVRM: GPU Board Serial Number: 1324",
         ),
     ],
 )

@@ -70,8 +70,7 @@ def test_reports_serious_lines_that_cannot_be_read(text: str, quoted: str) -> No
     number = next(number for number, line in enumerate(text.splitlines(), 1) if quoted in line)
     assert any(f"line {number} " in line and quoted in line for line in done.stdout.splitlines())
     assert "No incident that needs action" not in done.stdout
-    guess, found = map(json.loads, ask(text, "--json").stdout.splitlines())
-    assert (guess["data"], guess["culprit"]) == ({"guessed": True}, "none")
+    (found,) = map(json.loads, ask(text, "--json").stdout.splitlines())
     assert (found["fault"], found["response"], found["data"]) == (
         "monitor.blind",
         "page",

@@ -441,6 +441,7 @@ def test_a_program_error_is_not_delayed_and_not_saved(job, agent, tmp_path):
     _break(one, ValueError("loss is NaN"))
     assert time.monotonic() - began < FAST.hold_seconds
     assert newest_step(tmp_path / "snapshots", "j") is None
+    assert until(lambda: agent.events_of("rank_error"))[0]["text"] == "ValueError: loss is NaN"
     assert not agent.events_of("collective_error")
 
 

@@ -4,6 +4,9 @@ The cause is the rank that ended without reporting an error before. A rank that 
 (transport error), that its own watchdog aborted (SIGABRT) or that was asked to stop (SIGTERM) is a
 victim: it joins, and opens nothing while the search for the cause is still on.
 
+What the rank printed or raised names the fault, by its entry in the catalogue of messages. That
+entry also says whether a restart can help. A job's own text never takes a node out of service.
+
 The kernel's report of why a rank ended may arrive just after the exit. Launchers restart a job on
 the same nodes before it could change that order, so their exits are confirmed a moment later.
 """
@@ -12,14 +15,19 @@ from collections.abc import Mapping
 from math import inf
 
 from detectors.core.rules.base import ExitCause, Handler, Rule, RuleContext
+from detectors.core.rules.messages import reason_of
 from detectors.core.rules.port_links import PEER_ERROR_SECONDS
+from detectors.core.rules.rank_errors import RankErrors
 from detectors.core.rules.silent_nodes import SilenceRule
 from detectors.core.state import JobState
-from outrider.incidents import Evidence, StopKind, VoteDetails, confirmation, vote_key
+from outrider.catalogue import FAULTS
+from outrider.catalogue.message_book import MessageBook
+from outrider.incidents import OF_A_MACHINE, Evidence, StopKind, VoteDetails, confirmation, vote_key
 from outrider.signals import (
     CollectiveErrorPayload,
     CollectiveTimeoutPayload,
     ProcessExitPayload,
+    RankErrorPayload,
     Signal,
     Subject,
 )
@@ -61,11 +69,13 @@ class ExitRule(Rule):
 
     Args:
         silence: knows the silent nodes, and the nodes that ranks have lost.
+        messages: the catalogue of messages with the site's entries.
     """
 
-    def __init__(self, context: RuleContext, silence: SilenceRule) -> None:
+    def __init__(self, context: RuleContext, silence: SilenceRule, messages: MessageBook) -> None:
         super().__init__(context)
         self._silence = silence
+        self._errors = RankErrors(messages)
         #: (job, rank) -> when its own collective failed in this attempt.
         self._complained: dict[tuple[str, int], float] = {}
         #: job -> (when, rank, code, when to look): the first victim, waiting for a cause.
@@ -79,8 +89,35 @@ class ExitRule(Rule):
         return {
             "collective_error": self._peer_error,
             "collective_timeout": self._peer_error,
+            "rank_error": self._rank_error,
             "process_exit": self._exit,
         }
+
+    def _rank_error(self, signal: Signal, payload: RankErrorPayload, now: float) -> None:
+        """Keep a rank's error. If its exit was reported first, add what the error says."""
+        state = self.cluster.job_of(signal, payload, now)
+        if state is None:
+            return
+        self._errors.add(state, signal, payload, now)
+        rank = next(iter(state.exits), None) if signal.rank is None else signal.rank
+        if rank is None or rank not in state.exits or not (error := self._errors.of(state, rank)):
+            return
+        key = vote_key("job.rank_exit", Subject(job=state.name, rank=rank), state.incarnation)
+        if (known := self.suspicions.by_key.get(key)) is None or known.reason_code != "exit":
+            return
+        code = state.exits[rank][0]
+        if key in self._unsure and error.message.fault != known.fault:
+            del self._unsure[key]
+            self.suspicions.retract(key, now, f"it is {error.message.fault}")
+            self._first(state, rank, code, now)
+        else:  # the restart is under way, so the incident keeps its class
+            known.reason += f". {reason_of(error.message, known.subject)}"
+            known.reason_code = error.message.name
+            known.evidence.append(error.evidence)
+            self.suspicions.dirty[key] = None
+
+    def job_advanced(self, state: JobState, now: float) -> None:
+        self._errors.job_advanced(state.name, now)
 
     def _peer_error(
         self,
@@ -225,6 +262,7 @@ class ExitRule(Rule):
         """Forget what was reported of the attempt before."""
         self._waiting.pop(state.name, None)
         self._open.pop(state.name, None)
+        self._errors.forget(state.name)
         for key in [key for key in self._complained if key[0] == state.name]:
             del self._complained[key]
 
@@ -340,13 +378,26 @@ class ExitRule(Rule):
             fault, more = found[0], (found[1],)
         node = state.slots[rank][0] if 0 <= rank < state.size else None
         subject = Subject(job=state.name, rank=rank) | (Subject(node=node) if node else Subject())
+        is_unexplained = fault == "job.rank_exit"
+        error = self._errors.of(state, rank, or_of_peer=reason_code == "victim_without_cause")
+        culprit = repair = None
+        if is_unexplained and error is not None:
+            message = error.message
+            fault, more, reason_code = message.fault, (error.evidence,), message.name
+            text = f"rank {rank} ended with {_words(code)}. {reason_of(message, subject)}"
+            response = response if message.is_restarted else "page"
+            culprit, repair = message.culprit or FAULTS[fault].culprit, message.repair
+            if culprit in OF_A_MACHINE or culprit == "switch":
+                culprit, repair = "none", "investigate"
         self.suspicions.suspect(
             fault,
             subject,
             key_subject=Subject(job=state.name, rank=rank),
             now=now,
             incarnation=state.incarnation,
-            sure=fault != "job.rank_exit" or not self._awaits_kernel(state, rank, now),
+            sure=not (is_unexplained and self._awaits_kernel(fault, state, rank, now)),
+            culprit=culprit,
+            repair=repair,
             decisive=True,
             reason=text,
             reason_code=reason_code,
@@ -360,11 +411,11 @@ class ExitRule(Rule):
             evidence=(*more, _evidence(now, state.name, rank, text)),
         )
 
-    def _awaits_kernel(self, state: JobState, rank: int, now: float) -> bool:
+    def _awaits_kernel(self, fault: str, state: JobState, rank: int, now: float) -> bool:
         """Return whether the kernel may yet report why a rank ended; if so, note until when."""
         if not state.job.launcher:
             return False
-        key = vote_key("job.rank_exit", Subject(job=state.name, rank=rank), state.incarnation)
+        key = vote_key(fault, Subject(job=state.name, rank=rank), state.incarnation)
         until = state.exits.get(rank, (0, now))[1] + self.policy.exit_wait_seconds
         if key not in self.suspicions.by_key and now < until:  # a repeated report does not wait
             self._unsure[key] = until

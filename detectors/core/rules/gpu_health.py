@@ -244,6 +244,11 @@ class GpuHealthRule(Rule):
         elif payload.pending:
             text = "a row waits for a reset to be remapped"
             self._suspect("gpu.row_remap_pending", gpu, signal, now, text, "pending", decisive=True)
+        elif uncorrected and payload.pending is not None:
+            text = "a memory row was remapped after an uncorrected error, and needs no reset"
+            self._suspect(
+                "gpu.row_remap_pending", gpu, signal, now, text, "remapped", response="watch"
+            )
         elif uncorrected:
             text = "a memory row was remapped after an uncorrected error"
             self._suspect("gpu.row_remap_pending", gpu, signal, now, text, "remapped")

@@ -22,7 +22,7 @@ REPEATS: Final = 3
 PROGRAMS: Final = 3
 #: Names that say nothing about the program: under them, runs hours apart count as different
 #: programs.
-_GENERIC: Final = ("python", "pt_main_thread", "ray::", "java", "torchrun")
+_GENERIC: Final = ("python", "pt_main_thread", "ray::", "java", "torchrun", "unnamed")
 #: Starts of one program that fails come within minutes.
 APART_SECONDS: Final = 3600.0
 #: A GPU that gave no such error for this long has a clean record.
@@ -40,8 +40,9 @@ class _Record:
     spells: int = 0
     last: float = float("-inf")
     programs: dict[str, None] = field(default_factory=dict)
-    pids: set[int] = field(default_factory=set)
-    #: Parts of the chip that the lines name; None where a line names none.
+    #: Process ids; where the driver does not know one, the hour stands for it.
+    runs: set[int | str] = field(default_factory=set)
+    #: Parts of the chip that the lines name; None where the first line of a failure names none.
     parts: set[str | None] = field(default_factory=set)
     #: Addresses of faults. A program's bug repeats its address, and so the part of the chip.
     addresses: set[str | None] = field(default_factory=set)
@@ -93,9 +94,10 @@ class ProgramErrors:
             return new
         if len(record.programs) < KEPT:
             record.programs[_program(name, pid, now)] = None
-        if isinstance(pid, int) and len(record.pids) < KEPT:
-            record.pids.add(pid)
-        if len(record.parts) < KEPT:
+        if len(record.runs) < KEPT and (new or isinstance(pid, int)):
+            record.runs.add(pid if isinstance(pid, int) else _program(None, None, now))
+        # The lines after the first give registers.
+        if len(record.parts) < KEPT and (new or payload.unit is not None):
             record.parts.add(payload.unit)
         if len(record.addresses) < KEPT:
             address = _ADDRESS.search(payload.detail or "")
@@ -153,9 +155,9 @@ class ProgramErrors:
 
 def _program(name: object, pid: object, now: float) -> str:
     """Return what distinguishes programs: the name, and for an interpreter also the hour."""
-    if name is None:
+    if name is None and pid is not None:
         return f"pid {pid}"
-    text = str(name)
+    text = "unnamed" if name is None else str(name)
     return f"{text}, hour {int(now // APART_SECONDS)}" if text.startswith(_GENERIC) else text
 
 
@@ -165,7 +167,7 @@ def _response(record: _Record, spread: Counter[str]) -> Response | None:
     named = [program for program in own if not program.startswith(_GENERIC)]
     one_part = len(record.parts) == 1 and None not in record.parts
     one_address = len(record.addresses) == 1 and None not in record.addresses
-    if len(named) >= PROGRAMS or (one_part and not one_address and len(record.pids) >= REPEATS):
+    if len(named) >= PROGRAMS or (one_part and not one_address and len(record.runs) >= REPEATS):
         return "drain"
     return "page" if record.of_the_device or len(own) >= PROGRAMS else None
 

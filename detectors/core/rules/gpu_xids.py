@@ -65,6 +65,9 @@ KILLED_MAX: Final = 1_000
 #: NVLink 5 errors. Nonfatal ones take no channel away: where channels were taken away, it was
 #: fatal.
 _NVLINK5: Final = range(144, 151)
+#: When a link fails, the other GPUs of its NVLink domain lose packets within this time, and report
+#: that without a link of their own.
+ECHO_SECONDS: Final = 30.0
 
 
 def parsed(signal: Signal, payload: XidPayload) -> tuple[Signal, XidPayload]:
@@ -123,6 +126,10 @@ class GpuXidRule(Rule):
         self._links: dict[tuple[int, int | None], list[float]] = {}
         #: Node and process -> when a memory error of the GPU ended it.
         self._killed: dict[tuple[str, str], float] = {}
+        #: NVLink domain -> when a link of it last failed, and on which node.
+        self._failed_links: dict[str, tuple[float, str]] = {}
+        #: NVLink domain -> its newest cases that began with an error without a link, and when.
+        self._linkless: dict[str, dict[str, tuple[float, CodeCase]]] = {}
 
     # --- signals ---
 
@@ -287,6 +294,30 @@ class GpuXidRule(Rule):
             lasts=LASTS_SECONDS,
         )
 
+    def _nvlink_domain(self, node: str, reading: Reading) -> str | None:
+        """Return the rack in which a fatal error of NVLink 5 spreads; if unknown, the job."""
+        if reading.code.code not in _NVLINK5 or reading.response != "restart":
+            return None
+        jobs = (f"job {state.name}" for state in self.cluster.jobs_on(node))
+        return self.cluster.node[node].rack or next(jobs, None)
+
+    def _is_echo(self, domain: str, node: str, link: int | None, now: float) -> bool:
+        """Return whether an error only follows from a link of another node.
+
+        An error that names its link takes back the echoes that were reported before it.
+        """
+        if link is None:
+            when, where = self._failed_links.get(domain, (float("-inf"), node))
+            return where != node and now - when <= ECHO_SECONDS
+        self._failed_links[domain] = (now, node)
+        for other, (when, case) in self._linkless.pop(domain, {}).items():
+            cases = self.cases.get(other, [])
+            is_own = case.fault() != "gpu.nvlink" or case.of_role("verdict")
+            if other != node and now - when <= ECHO_SECONDS and case in cases and not is_own:
+                self._retract(case, now, f"it follows from a link of {node}")
+                cases.remove(case)
+        return False
+
     def _read(self, signal: Signal, payload: XidPayload, now: float) -> None:
         signal, payload = parsed(signal, payload)
         reading = read_code(signal, self.codes)
@@ -306,6 +337,10 @@ class GpuXidRule(Rule):
                 if len(self._killed) >= KILLED_MAX:
                     del self._killed[next(iter(self._killed))]
                 self._killed[gpu.node, str(payload.pid)] = now
+        domain = self._nvlink_domain(gpu.node, reading)
+        if domain is not None and self._is_echo(domain, gpu.node, signal.link, now):
+            self.cluster.count("echo of another node's NVLink")
+            return
         pid = payload.pid if isinstance(payload.pid, int) else None
         placed: tuple[CodeCase, Role] | None
         if faulted := self._program_behind(gpu, reading, pid, now):
@@ -318,6 +353,8 @@ class GpuXidRule(Rule):
         case, role = placed
         if case.recovered and role == "consequence":
             return
+        if domain is not None and signal.link is None and not case.lines:
+            self._linkless.setdefault(domain, {})[gpu.node] = (now, case)
         line = case.add(gpu, reading, role, now, pid)
         if role == "cause" and line is not None:
             self._absorb_early(case, gpu.node, now)

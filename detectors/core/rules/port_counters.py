@@ -1,5 +1,6 @@
 """Counters of network ports: which port causes errors or congestion, and which is only affected."""
 
+from collections import Counter
 from itertools import islice
 from typing import Final
 
@@ -33,6 +34,10 @@ TRANSPORT_RATES: Final = {
 #: They count for the whole path, and the peers of a node that died have them until their retries
 #: are used up, for about half a minute. So they page only if they go on for this long.
 TRANSPORT_SECONDS: Final = 60.0
+#: Packets sent again in a second from which a port loses packets. That alone is no fault, but it is
+#: where this share of a leaf's ports does so, and at most the rest of that share elsewhere.
+LOSSES_PER_SECOND: Final = 1.0
+LOSING_SHARE: Final = 0.75
 #: Fast links always show some raw errors: a port has its own only so far above the others' median.
 TIMES_OTHERS: Final = 5.0
 #: Symbol errors an hour that InfiniBand still calls good.
@@ -103,6 +108,8 @@ class PortCounters:
         self._unfinished: dict[tuple[Port, str], tuple[float, str, float, float]] = {}
         #: (port, counter of the transport) -> since when it grows too fast.
         self._retrying: dict[tuple[Port, str], float] = {}
+        #: Ports that lose packets -> since when, and until when as far as is known.
+        self._losing: dict[Port, tuple[float, float]] = {}
         self._fabric_due = float("inf")
         #: When `advance` has something to do.
         self.due = float("inf")
@@ -147,6 +154,7 @@ class PortCounters:
         if now >= self._fabric_due:
             self._fabric_due = float("inf")
             self._fabric(now)
+            self._losing_leaves(now)
         self.due = min(self.due, self._fabric_due)
 
     # --- modules ---
@@ -202,6 +210,8 @@ class PortCounters:
         self._unfinished.pop((port, name), None)
         count = _within_hour(port, name, growth, now) if measure in ERROR_RATES else 0.0
         rate = growth / seconds
+        if measure == "sequence_errors" and rate >= LOSSES_PER_SECOND:
+            self._loses(port, f"{rate:.0f} packets sent again a second: {name}", seconds, now)
         if rate <= limit:
             port.too_fast.pop(name, None)
             self._retrying.pop((port, name), None)
@@ -333,6 +343,10 @@ class PortCounters:
             self._table.suspect(port, "link.errors", now, text, code, lasts=COUNTED_SECONDS)
             return
         reason = f"{len(ports)} ports of different nodes have errors, and all end at {leaf}"
+        self._suspect_leaf(leaf, ports, reason, now)
+
+    def _suspect_leaf(self, leaf: str, ports: list[Port], reason: str, now: float) -> None:
+        """Suspect a switch in place of the links that end at it."""
         suspicions = self._table.suspicions
         suspicions.suspect(
             "link.errors",
@@ -350,6 +364,39 @@ class PortCounters:
         )
         for one in ports:
             suspicions.retract_subject("link.errors", one.identity(), now, reason)
+
+    def _loses(self, port: Port, words: str, seconds: float, now: float) -> None:
+        """Note a port that has lost packets in the last `seconds`."""
+        since, until = self._losing.get(port, (now, float("-inf")))
+        self._losing[port] = (since if until >= now - seconds - 1.0 else now - seconds, now)
+        self._table.note(port, None, now, f"{port.name} has {words}")
+        self._fabric_due = min(self._fabric_due, now + SENDERS_SECONDS)
+        self.due = min(self.due, self._fabric_due)
+
+    def _losing_leaves(self, now: float) -> None:
+        """Suspect a leaf whose ports keep losing packets while those of the others do not."""
+        recent = now - 2 * SENDERS_SECONDS
+        self._losing = {port: span for port, span in self._losing.items() if span[1] >= recent}
+        if len(self._losing) < TOGETHER_MIN:
+            return
+        node = self._table.cluster.node
+        watched = Counter(node[one.node].nics.get(one.nic) for one in self._table.ports.values())
+        del watched[None]
+        losing: dict[str, list[Port]] = {}
+        for port, (since, until) in self._losing.items():
+            if until - since >= TRANSPORT_SECONDS and (leaf := node[port.node].nics.get(port.nic)):
+                losing.setdefault(leaf, []).append(port)
+        for leaf, ports in losing.items():
+            others = watched.total() - watched[leaf]
+            elsewhere = sum(map(len, losing.values())) - len(ports)
+            is_alone = others > 0 and elsewhere <= others * (1 - LOSING_SHARE)
+            is_whole = len(ports) >= watched[leaf] * LOSING_SHARE and self._shared_leaf(ports)
+            if is_alone and is_whole:
+                reason = (
+                    f"{len(ports)} ports at {leaf} lose packets, and those at other switches do "
+                    "not: check its uplinks, and its settings for PFC and ECN"
+                )
+                self._suspect_leaf(leaf, ports, reason, now)
 
     def _shared_leaf(self, ports: list[Port]) -> str | None:
         """Return the one leaf switch at which ports of several machines end."""

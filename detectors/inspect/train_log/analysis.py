@@ -15,7 +15,7 @@ from dataclasses import replace
 from typing import Final
 
 from detectors.inspect.context import Context
-from detectors.inspect.findings import Finding, finding
+from detectors.inspect.findings import Finding, finding, message_finding
 from detectors.inspect.kernel_lines import AS_KERNEL, KernelLines
 from detectors.inspect.kinds import analyzer_of
 from detectors.inspect.sources import Source
@@ -23,12 +23,14 @@ from detectors.inspect.train_log.attempts import join_attempts, split_attempts
 from detectors.inspect.train_log.causes import (
     LATE_SECONDS,
     cause_finding,
+    entry_finding,
     exit_code,
     first_cause,
     independent_error,
     is_before,
     is_crash,
     is_root,
+    own_words,
     place,
     start_finding,
     tier,
@@ -44,6 +46,7 @@ from detectors.inspect.train_log.collectives import (
 from detectors.inspect.train_log.planned_stops import PLANS, find_planned_stop
 from detectors.inspect.train_log.records import (
     FRAMES,
+    LATE_STEPS_MAX,
     Episode,
     LogRecord,
     TrainingLog,
@@ -78,8 +81,8 @@ _SYSTEM_ERROR: Final = ("system", "SystemError")
 #: Seconds that a loader keeps its job waiting, from which it is a stall and no slow batch, where
 #: nothing else is wrong.
 STALL_SECONDS: Final = 120.0
-#: Step lines that a launcher may print after the error that came after them.
-LATE_STEPS_MAX: Final = 200
+#: Words by which an error says that another process failed first.
+_OF_A_PEER: Final = re.compile(r"[Rr]emote|by peer|Broken pipe|ChildFailed|SignalException|aborted")
 _EXITS: Final = ("elastic_exit", "task_exit")
 #: How C++ and PyTorch's hook print an exception that ends the process; a CUDA error does, too.
 _UNCAUGHT: Final = re.compile(
@@ -113,7 +116,7 @@ def _analyze_attempt(sources: Sequence[Source], context: Context) -> list[Findin
     explained: list[Episode] = []
     found: list[Finding] = []
     silent: list[Episode] = []
-    for episode in log.episodes:
+    for episode in (one for one in log.episodes if not _is_noise(one, log)):
         episode.records = without_caught(episode)
         trouble = [one for one in episode.records if _is_trouble(one)]
         if hardware and not _went_on(episode):
@@ -129,7 +132,27 @@ def _analyze_attempt(sources: Sequence[Source], context: Context) -> list[Findin
     # Job scripts often print the state of their machine, unused ports and old counts included.
     is_aside = bool(found) or log.figures.has_steps()
     found += [replace(one, response="watch") if is_aside else one for one in printed]
-    return _loudest(_joined(_without_echo(found, figures) + figures))
+    if log.success is not None:
+        found = [one for one in found if one not in printed]
+        figures = []
+    found = _loudest(_joined(_without_echo(found, figures) + figures))
+    return found + [
+        replace(message_finding(entry, Subject(), [one.evidence()]), response="ignore")
+        for one in log.notes.values()
+        if (entry := one.record.entry) is not None and log.figures.has_steps()
+    ]
+
+
+def _is_noise(episode: Episode, log: TrainingLog) -> bool:
+    """Return whether trouble did not matter to a run that has reached its goal.
+
+    A failed save matters, and so do an attempt that ended and a link that needs a look.
+    """
+    if log.success is None or log.success in episode.records:
+        return False
+    has_ended = episode.records[0].order < log.success.order and episode.of(*_EXITS)
+    of_link = episode.of("ib_completion", "ib_async", "ib_recovery")
+    return not (has_ended or of_link or any(map(_is_unsaved, episode.records)))
 
 
 def _join_across_late_steps(episodes: list[Episode]) -> None:
@@ -196,6 +219,8 @@ def _keep_unread(log: TrainingLog, silent: list[Episode]) -> None:
     """
     unread = [one for episode in silent for one in episode.records if _is_serious(one)]
     last = log.episodes[-1] if log.episodes else None
+    if log.success is not None:
+        return
     if last is None or last.recovered or (silent and silent[-1] is last):
         unread += log.unread
     for one in unread:
@@ -242,7 +267,64 @@ def _analyze_episode(
         return _survived(episode, trouble, log, context)
     if host:
         return _with_victims(max(host, key=lambda one: one.height), [episode], log, context)
-    return _analyze_failure(episode, trouble, causes, log, context)
+    found = _analyze_failure(episode, trouble, causes, log, context)
+    return _by_setup(found, episode, log, context) or (found and _with_reason(found, episode))
+
+
+def _by_setup(
+    found: Finding | None, episode: Episode, log: TrainingLog, context: Context
+) -> Finding | None:
+    """Return what a message means before any step, unless the log shows a cause or a part."""
+    entries = [
+        (one, entry)
+        for one in episode.records
+        if (entry := one.record.entry) is not None and entry.before_steps
+    ]
+    if not entries or log.figures.has_steps():
+        return None
+    if found is not None and not found.is_vague:
+        is_open = found.culprit == "none" and found.fault != "job.hang"
+        if not (is_open or (found.fault == "job.start_failed" and not found.headline)):
+            return None
+    one, entry = min(entries, key=lambda each: each[1].is_general)
+    lines = [other.evidence() for other, same in entries if same is entry]
+    return entry_finding(one, entry, place(one, episode, log, context), lines)
+
+
+def _with_reason(found: Finding, episode: Episode) -> Finding:
+    """Put NCCL's own reason first, where no entry knows it and the finding names no cause."""
+    is_open = found.is_vague or (found.fault == "job.start_failed" and not found.headline)
+    warnings = [one for one in episode.of("nccl_warn") if not is_harmless_warning(one.record.text)]
+    reasons = warnings + episode.of("reason")
+    if (
+        not is_open
+        or not reasons
+        or (found.headline and not is_before(reasons[0], _first(found, episode)))
+    ):
+        return found
+    reason = reasons[0]
+    evidence = tuple(dict.fromkeys((reason.evidence(), *found.evidence)))
+    said = f"NCCL gives this reason, which Outrider does not know: {own_words(reason)}."
+    if found.headline:
+        return replace(found, explanation=f"{found.explanation} {said}", evidence=evidence)
+    return finding(
+        found.fault if found.fault == "job.start_failed" else "job.rank_exit",
+        found.subject,
+        said,
+        evidence=evidence,
+        culprit="none",
+        response="page",
+        repair="investigate",
+        layers=found.layers,
+        decisive=False,
+        next_steps=("Look that message up; NCCL_DEBUG=INFO shows what led to it.",),
+    )
+
+
+def _first(found: Finding, episode: Episode) -> LogRecord:
+    """Return the record that a finding quotes first."""
+    quoted = (one for one in episode.records if one.evidence() in found.evidence[:1])
+    return next(quoted, episode.records[0])
 
 
 def _is_unsaved(one: LogRecord) -> bool:
@@ -276,6 +358,7 @@ def _is_trouble(one: LogRecord) -> bool:
         "process_place",
         *FRAMES,
         "diagnosis",
+        "reason",
     )
 
 
@@ -488,15 +571,17 @@ def _teardown_only(trouble: list[LogRecord], context: Context) -> Finding | None
     first = fatal[0]
     store = first.what in ("store_lost", "store_unreachable", "init_store_error", "store_timeout")
     subject = context.rank_subject(0 if store else None)
+    why = "The job broke down, but only consequences are in this log"
+    if store:
+        why += ": the first line says that the store's host (rank 0) cannot be reached."
+    elif first.what == "teardown" or _OF_A_PEER.search(first.record.text):
+        why += "."
+    else:
+        why = f"The job broke down, and no known line says why. First error: {own_words(first)}."
     return finding(
         "job.rank_exit",
         subject,
-        "The job broke down, but only consequences are in this log"
-        + (
-            ": the first line says that the store's host (rank 0) cannot be reached."
-            if store
-            else "."
-        ),
+        why,
         evidence=[one.evidence() for one in fatal[:8]],
         culprit="none",
         is_vague=True,

@@ -8,47 +8,30 @@ from typing import Final
 
 from detectors.core.rules.exits import VICTIM_CODES
 from detectors.inspect.context import Context
-from detectors.inspect.findings import EvidenceLine, Finding, finding
+from detectors.inspect.findings import EvidenceLine, Finding, finding, message_finding
 from detectors.inspect.train_log.records import (
     Episode,
     LogRecord,
     TrainingLog,
     rank_of_file,
 )
-from outrider.catalogue import Culprit, Repair, Response
+from outrider.catalogue.message_book import Message
 from outrider.signals import Subject
 
 #: Exit codes of consequences: stopped by the launcher, or aborted by a watchdog.
 SECONDARY_EXITS: Final = VICTIM_CODES | {0}
 #: Segmentation fault, bus error, illegal instruction, floating point exception.
 CRASHES: Final = frozenset({-11, -7, -4, -8, 139, 135, 132, 136})
-#: Kinds that are causes, and how strong they are: 2 names the cause, 1 only that this rank ended by
-#: itself.
+#: Kinds that are causes without an entry in the catalogue, and how strong they are: 2 names the
+#: cause, 1 only that this rank ended by itself.
 _TIER: Final = {
-    "cuda_oom": 2,
-    "cuda_error": 2,
-    "device_assert": 2,
-    "loader_killed": 2,
-    "loader_exited": 2,
-    "segfault": 2,
-    "bus_error": 2,
-    "host_oom": 2,
-    "slurm_oom": 2,
-    "pod_oom": 2,
     "pod_pressure": 2,
-    "storage_error": 2,
-    "nan_local": 2,
-    "shm_full": 2,
     "start_failed": 2,
     "port_in_use": 2,
-    "not_connected": 2,
-    "usage_error": 2,
     "peer_lost": 1,
     "config_network": 2,
     "config_version": 2,
     "node_failure": 2,
-    "checkpoint_failed": 2,
-    "code_mismatch": 2,
     "killed": 1,
     "elastic_exit": 1,
     "task_exit": 1,
@@ -79,14 +62,12 @@ def tier(one: LogRecord) -> int:
 
     2: it names the cause; 1: it says that a rank ended by itself; 0: it is a consequence.
     """
-    if one.what == "exception":
-        return 2 if one.details.kind not in ("secondary", "user") else 0
+    if one.cause is not None:
+        return 2
     if one.what in ("elastic_exit", "task_exit", "pod_exit"):
         return 0 if exit_code(one) in SECONDARY_EXITS else 1
     if one.what == "cancelled":
         return 2 if one.details.kind in ("node_failure", "oom") else 0
-    if one.what == "loader_killed" and "Terminated" in (one.details.signal or ""):
-        return 0
     return _TIER.get(one.what, 0)
 
 
@@ -164,8 +145,19 @@ def first_cause(causes: list[LogRecord]) -> LogRecord:
     return min(strongest, key=lambda one: one.order)
 
 
+def _says_more(one: LogRecord, first: LogRecord) -> bool:
+    """Return whether a specific message follows a general one of the same rank."""
+    if one.cause is None or one.cause.is_general or not (first.cause and first.cause.is_general):
+        return False
+    is_near = one.file == first.file and 0 < one.line - first.line <= _LINES_BESIDE
+    is_open = first.what != "cuda_error" and first.cause.name != "exception_in_own_code"
+    return is_near and is_open and one.record.rank in (None, first.record.rank)
+
+
 def _is_reason_for(one: LogRecord, first: LogRecord) -> bool:
     """Return whether a later record gives the reason for the first one."""
+    if _says_more(one, first):
+        return True
     if one.what not in _REASONS:
         return False
     if first.what in _WITHOUT_REASON or "unknown error" in (first.details.error or ""):
@@ -301,73 +293,10 @@ def is_root(
     return one.stamp - waits[0].stamp <= (LATE_SECONDS if unprovoked else SLACK_SECONDS)
 
 
-#: CUDA errors by their text: (words, fault, culprit, response, repair, meaning). The first that
-#: fits; the rest is code.
-_CUDA: Final[tuple[tuple[tuple[str, ...], str, Culprit, Response, Repair, str], ...]] = (
-    (
-        ("invalid access of peer",),
-        "gpu.nvlink",
-        "none",
-        "page",
-        "investigate",
-        "an error of an NVLink, or a wrong address in the program (only an Xid shows which)",
-    ),
-    (("nvlink",), "gpu.nvlink", "link", "restart", "check_link", "an NVLink error"),
-    (
-        ("ecc", "uncorrectable", "containederror"),
-        "gpu.ecc_contained",
-        "gpu",
-        "restart",
-        "reset_gpu",
-        "an uncorrectable memory error of the GPU",
-    ),
-    (
-        ("is lost", "fallen off"),
-        "gpu.fallen_off_bus",
-        "gpu",
-        "restart",
-        "reboot_node",
-        "a GPU that fell off the bus",
-    ),
-    (
-        ("unknown error", "error_unknown"),
-        "gpu.other",
-        "none",
-        "page",
-        "investigate",
-        "an error for which the driver gives no reason",
-    ),
-    (
-        (
-            "busy or unavailable",
-            "no cuda-capable",
-            "no cuda gpus",
-            "no nvidia driver",
-            "initialization failed",
-            "nodevice",
-            "no_device",
-            "devicesunavailable",
-        ),
-        "gpu.missing",
-        "none",
-        "page",
-        "investigate",
-        "no GPU that it can use (a broken driver, or a job that was given none: see "
-        "CUDA_VISIBLE_DEVICES)",
-    ),
-    (
-        ("launch timed out", "launchtimeout"),
-        "gpu.driver_hang",
-        "none",
-        "page",
-        "investigate",
-        "a kernel that did not end (a GPU that hangs, or the time limit of one with a display)",
-    ),
-)
-
-
 #: Ranks with the same error that an explanation lists.
 _RANKS_NAMED: Final = 8
+_QUOTED_CHARS_MAX: Final = 200
+_ERRORS_OF_SAVES: Final = ("RuntimeError", "OSError", "PermissionError", "CheckpointException")
 
 
 def independent_error(one: LogRecord) -> str | None:
@@ -385,7 +314,11 @@ def _on_other_ranks(one: LogRecord, rank: int | None, episode: Episode) -> dict[
     kind = independent_error(one)
     same: dict[int, LogRecord] = {}
     for other in episode.of(one.what) if rank is not None and tier(one) == 2 else ():
-        is_same = independent_error(other) == kind if kind else other.details == one.details
+        is_same = (
+            independent_error(other) == kind
+            if kind
+            else (other.cause, other.details) == (one.cause, one.details)
+        )
         if is_same and other.record.rank is not None and other.record.rank != rank:
             same.setdefault(other.record.rank, other)
     return same
@@ -406,33 +339,14 @@ def cause_finding(one: LogRecord, episode: Episode, log: TrainingLog, context: C
         ranks = ", ".join(map(str, sorted(same)[:_RANKS_NAMED]))
         more = f" and {len(same) - _RANKS_NAMED} more" if len(same) > _RANKS_NAMED else ""
         cascade = f" The same error is on rank{'s' * (len(same) > 1)} {ranks}{more}.{cascade}"
+    if one.cause is not None:
+        return _by_entry(one, one.cause, subject, evidence, cascade, episode, log, context)
     match one.what:
-        case "cuda_oom":
-            return finding(
-                "job.oom",
-                subject,
-                "The rank ran out of GPU memory." + cascade,
-                evidence=evidence,
-                next_steps=(
-                    "Lower batch or sequence length, or shard more; a restart alone meets it "
-                    "again.",
-                ),
-            )
-        case "host_oom" | "slurm_oom" | "pod_oom" | "pod_pressure" | "shm_full" | "killed":
+        case "pod_pressure" | "killed":
             return _memory(one, subject, evidence, cascade)
-        case "cuda_error" | "device_assert":
-            return _cuda(one, subject, evidence, cascade)
-        case "loader_killed" | "loader_exited" | "bus_error":
-            return _loader(one, subject, evidence, cascade)
-        case "storage_error" | "checkpoint_failed":
-            return _storage(one, subject, evidence, cascade, episode, log, context)
         case "node_failure" | "cancelled":
             return _lost_node(one, evidence, cascade, episode, log, context)
-        case "usage_error":
-            why = f"The job was started wrongly: {one.details.why}.{cascade}"
-            steps = ("Correct the command or the environment; a restart alone meets it again.",)
-            return finding("job.app_error", subject, why, evidence=evidence, next_steps=steps)
-        case "start_failed" | "not_connected" | "config_network" | "port_in_use":
+        case "start_failed" | "config_network" | "config_version" | "port_in_use":
             return start_finding(one, subject, evidence)
         case "peer_lost":
             return finding(
@@ -445,12 +359,56 @@ def cause_finding(one: LogRecord, episode: Episode, log: TrainingLog, context: C
                 repair="investigate",
                 next_steps=("Read the log of this process, and the kernel log of its host.",),
             )
-        case "nan_local":
-            return _nan(one, episode, subject, evidence, context)
-        case "elastic_exit" | "task_exit" | "pod_exit":
-            return _exit(one, subject, evidence, cascade)
         case _:
-            return _exception(one, subject, evidence, cascade, episode, log, context)
+            return _exit(one, subject, evidence, cascade)
+
+
+def own_words(one: LogRecord) -> str:
+    """Return what a line says, without its prefixes, as a quotation."""
+    details = one.details
+    said = details.error or details.message or one.record.text.strip()
+    if one.what == "exception":
+        said = ": ".join(filter(None, (details.type, details.message)))
+    elif "NCCL WARN " in one.record.text:
+        said = one.record.text.partition("NCCL WARN ")[2]
+    return f'"{said[:_QUOTED_CHARS_MAX].strip()}"'
+
+
+def entry_finding(
+    one: LogRecord, entry: Message, subject: Subject, evidence: Evidence, cascade: str = ""
+) -> Finding:
+    """Return the finding of a line's entry; a general one quotes the line."""
+    quoted = f" Its own words: {own_words(one)}." if entry.is_general else ""
+    subject |= Subject(nic=one.details.nic, pci=one.details.pci)
+    return message_finding(entry, subject, evidence, quoted + cascade)
+
+
+def _by_entry(
+    one: LogRecord,
+    entry: Message,
+    subject: Subject,
+    evidence: Evidence,
+    cascade: str,
+    episode: Episode,
+    log: TrainingLog,
+    context: Context,
+) -> Finding:
+    """Return the finding of a line's entry, with what the other lines add to it."""
+    found = entry_finding(one, entry, subject, evidence, cascade)
+    if one.what == "nan_local":
+        return _nan(one, episode, subject, evidence, context)
+    if entry.fault == "job.snapshot_failed":
+        return _with_culprit_of_save(found, one)
+    is_of_save = "Input/output" in (one.details.errno or "") or (
+        entry.is_general and one.details.type in _ERRORS_OF_SAVES
+    )
+    if is_of_save and _is_in_save(one, episode):
+        why = f"A checkpoint could not be written: {own_words(one)}.{cascade}"
+        failed = finding("job.snapshot_failed", subject, why, evidence=evidence)
+        return _with_culprit_of_save(failed, one)
+    if entry.fault == "storage.hang" and one.details.errno:
+        return _with_culprit_of_storage(found, one, cascade, episode, log, context)
+    return found
 
 
 def _lost_node(
@@ -498,10 +456,8 @@ def start_finding(one: LogRecord, subject: Subject, evidence: Evidence) -> Findi
                 "Give each job a port of its own (MASTER_PORT, --rdzv-endpoint with port 0).",
             ),
         )
-    if one.what == "ib_call" and "allocate memory" in one.record.text:
-        why = "The network card could not register memory: mostly a low limit of locked memory."
-        steps = ("Run the job with `ulimit -l unlimited`; a container needs IPC_LOCK.",)
-        return finding("job.start_failed", subject, why, evidence=evidence, next_steps=steps)
+    if (entry := one.record.entry) is not None and entry.role == "cause":
+        return entry_finding(one, entry, subject, evidence)
     peer = (one.details.peer or "").partition("<")[0]
     why = one.details.why or ("no usable interface" if one.what == "config_network" else "")
     reason = f" ({why})" if why else ""
@@ -533,9 +489,6 @@ def _memory(one: LogRecord, subject: Subject, evidence: Evidence, cascade: str) 
             culprit="app" if is_own_limit else None,
             next_steps=("Write logs and checkpoints to a volume, not into the container.",),
         )
-    if one.what == "shm_full":
-        why = "NCCL could not get shared memory: /dev/shm is too small or full." + cascade
-        return finding("job.oom", subject, why, evidence=evidence, next_steps=_MORE_SHARED_MEMORY)
     if one.what == "killed":
         return finding(
             "job.rank_exit",
@@ -557,99 +510,20 @@ def _memory(one: LogRecord, subject: Subject, evidence: Evidence, cascade: str) 
     )
 
 
-def _cuda(one: LogRecord, subject: Subject, evidence: Evidence, cascade: str) -> Finding:
-    text = (one.details.error or "").lower()
-    for words, fault, culprit, response, repair, meaning in _CUDA:
-        if any(word in text for word in words):
-            return finding(
-                fault,
-                subject,
-                f"The rank met {meaning}: {one.details.error}." + cascade,
-                evidence=evidence,
-                layers=("application",),
-                culprit=culprit,
-                response=response,
-                repair=repair,
-            )
-    return finding(
-        "job.app_error",
-        subject,
-        "A CUDA error that code makes first of all: "
-        f"{one.details.error or one.details.message}." + cascade,
-        evidence=evidence,
-        next_steps=(
-            "Run the failing step with CUDA_LAUNCH_BLOCKING=1.",
-            "If it comes back on this GPU alone with other programs, suspect the GPU.",
-        ),
-        is_vague="invalid argument" in text,
-    )
-
-
-def _loader(one: LogRecord, subject: Subject, evidence: Evidence, cascade: str) -> Finding:
-    signal = one.details.signal or ""
-    if "Killed" in signal:
-        return finding(
-            "job.oom",
-            subject,
-            "A data-loader worker was killed from outside: most often the host's memory." + cascade,
-            evidence=evidence,
-            next_steps=(
-                "Look in the kernel log of that host for oom-kill.",
-                "Fewer workers or a smaller prefetch.",
-            ),
-        )
-    if "Bus" in signal or one.what == "bus_error":
-        return _bus_error(subject, evidence, cascade)
-    return finding(
-        "job.app_error",
-        subject,
-        "A data-loader worker died." + cascade,
-        evidence=evidence,
-        culprit="data",
-        repair="fix_data",
-        next_steps=("Read the worker's own traceback; run it with num_workers=0.",),
-    )
-
-
 def _bus_error(subject: Subject, evidence: Evidence, cascade: str) -> Finding:
     why = "A process died writing mapped memory: most often /dev/shm is too small." + cascade
     return finding("job.oom", subject, why, evidence=evidence, next_steps=_MORE_SHARED_MEMORY)
 
 
-def _storage(
+def _with_culprit_of_storage(
+    found: Finding,
     one: LogRecord,
-    subject: Subject,
-    evidence: Evidence,
     cascade: str,
     episode: Episode,
     log: TrainingLog,
     context: Context,
 ) -> Finding:
-    errno = (one.details.errno or "") or one.record.text
-    if "space left" in errno or "quota" in errno:
-        return finding(
-            "storage.full",
-            subject,
-            "A write failed because the file system or quota is full." + cascade,
-            evidence=evidence,
-            next_steps=("Free space or raise the quota; a restart meets it again.",),
-        )
-    if one.what == "checkpoint_failed" or ("Input/output" in errno and _is_in_save(one, episode)):
-        return _not_saved(one, subject, "A snapshot could not be written." + cascade, evidence)
-    if "needs cleaning" in errno:
-        why = "The file system is damaged." + cascade
-        return finding("storage.errors", subject, why, evidence=evidence, response="page")
-    if "Read-only" in errno and not log.figures.has_steps():
-        return finding(
-            "storage.errors",
-            subject,
-            "A path is read-only: by its mount, or after an error of the disk." + cascade,
-            evidence=evidence,
-            culprit="none",
-            response="page",
-            repair="investigate",
-            next_steps=("Check the path and how it is mounted: findmnt -T PATH",),
-        )
+    """Blame the client of a node on which alone the storage fails."""
     nodes = {
         where
         for other in episode.of("storage_error")
@@ -662,24 +536,17 @@ def _storage(
     ):
         return finding(
             "storage.hang",
-            subject,
-            f"Only {next(iter(nodes))} fails on storage ({errno}), other nodes do not: its own "
-            f"client.{cascade}",
-            evidence=evidence,
+            found.subject,
+            f"Only {next(iter(nodes))} fails on storage ({one.details.errno}), other nodes do not: "
+            f"its own client.{cascade}",
+            evidence=found.evidence,
             culprit="node",
             response="restart",
             repair="reboot_node",
         )
-    return finding(
-        "storage.hang",
-        subject,
-        f"The storage failed an operation: {errno}." + cascade,
-        evidence=evidence,
-        # A write to a terminal that was closed fails alike, but names no file.
-        culprit="none" if one.record.text.rstrip().endswith("] Input/output error") else None,
-        response="page",
-        next_steps=("Check the mount on this host and the file server.",),
-    )
+    # A write to a terminal that was closed fails alike, but names no file.
+    names_no_file = one.record.text.rstrip().endswith("] Input/output error")
+    return replace(found, culprit="none") if names_no_file else found
 
 
 #: How a write fails that the storage refused or cut short, and one that the program got wrong.
@@ -691,9 +558,8 @@ _OF_PROGRAM: Final = re.compile(
 )
 
 
-def _not_saved(one: LogRecord, subject: Subject, why: str, evidence: Evidence) -> Finding:
-    """Return the finding about a failed checkpoint; the storage is blamed only if it refused."""
-    found = finding("job.snapshot_failed", subject, why, evidence=evidence)
+def _with_culprit_of_save(found: Finding, one: LogRecord) -> Finding:
+    """Blame the storage for a failed checkpoint only if it refused."""
     if _OF_PROGRAM.search(one.record.text):
         return replace(found, culprit="app", repair="fix_app")
     return found if _OF_STORAGE.search(one.record.text) else replace(found, culprit="none")
@@ -763,45 +629,4 @@ def _exit(one: LogRecord, subject: Subject, evidence: Evidence, cascade: str) ->
         f"A rank ended by itself with exit code {code}; its own output says why." + cascade,
         is_vague=True,
         evidence=evidence,
-    )
-
-
-def _exception(
-    one: LogRecord,
-    subject: Subject,
-    evidence: Evidence,
-    cascade: str,
-    episode: Episode,
-    log: TrainingLog,
-    context: Context,
-) -> Finding:
-    kind = one.details.kind
-    name = one.details.type or one.what
-    if kind == "storage":
-        return _storage(one, subject, evidence, cascade, episode, log, context)
-    if kind == "memory":
-        return _memory(one, subject, evidence, cascade)
-    if name in (
-        "RuntimeError",
-        "OSError",
-        "PermissionError",
-        "CheckpointException",
-    ) and _is_in_save(one, episode):
-        why = f"PyTorch could not write a checkpoint: {one.details.message}{cascade}"
-        return _not_saved(one, subject, why, evidence)
-    if kind == "nan":
-        why = "A rank stopped because of values that are not finite." + cascade
-        return finding("job.loss_nan", subject, why, evidence=evidence)
-    on_data = kind == "data"
-    return finding(
-        "job.app_error",
-        subject,
-        f"A rank ended with {name}"
-        + (" in its data." if on_data else " in its own code.")
-        + cascade,
-        evidence=evidence,
-        culprit="data" if on_data else "app",
-        repair="fix_data" if on_data else "fix_app",
-        is_vague=True,
-        next_steps=("Read the traceback above that line; a restart alone meets it again.",),
     )

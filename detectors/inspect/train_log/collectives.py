@@ -121,6 +121,7 @@ _REPORTS: Final = (
     ),
     (("desync_unfinished",), "the desync report names it as the one that did not finish"),
 )
+_COMPLETED_LESS: Final = "it completed fewer collectives than the others"
 
 
 def find_hang(episode: Episode, log: TrainingLog, context: Context) -> Finding | None:
@@ -217,6 +218,8 @@ def _suspects(
             return ranks, how
     if head is not None and not head.missing and _are_few(list(head.ranks), log, context):
         return list(head.ranks), "it enqueued less than the others, which wait for it"
+    if (behind := _behind(waits)) and _are_few(behind, log, context):
+        return behind, _COMPLETED_LESS
     own = sorted({one.record.rank for one in stuck if one.record.rank is not None})
     if own and _are_few(own, log, context):
         return own, "its own watchdog reports that it is stuck"
@@ -231,6 +234,27 @@ def _suspects(
         if len(head.ranks) == 1 or len(nodes) == 1:
             return list(head.ranks), "it alone printed no time-out"
     return [], ""
+
+
+def _behind(waits: list[LogRecord]) -> list[int]:
+    """Return the ranks that timed out in an earlier collective than most of their one group."""
+    timed_out = [one for one in waits if one.what in ("watchdog_timeout", "watchdog_status")]
+    if len({one.details.group for one in timed_out} - {None}) > 1 or any(
+        one.details.op in ("SEND", "RECV", "COALESCED") for one in timed_out
+    ):
+        return []  # their numbers cannot be compared
+    first: dict[int, int] = {}
+    for one in timed_out:
+        completed = one.details.completed
+        number = one.details.seq if completed is None else completed + 1
+        if one.record.rank is not None and number is not None:
+            first.setdefault(one.record.rank, number)
+    if not first:
+        return []
+    usual, count = Counter(first.values()).most_common(1)[0]
+    least = min(first.values())
+    is_clear = least < usual and count * 2 > len(first)
+    return sorted(rank for rank, number in first.items() if number == least) if is_clear else []
 
 
 def _are_few(ranks: list[int], log: TrainingLog, context: Context) -> bool:
@@ -318,11 +342,15 @@ def _blame(
             repair=repair,
             layers=("communication", "application"),
         )
+    where = (
+        "its GPU or its links"
+        if how == _COMPLETED_LESS
+        else "its host or its code, not the network"
+    )
     return finding(
         "job.hang",
         subject,
-        f"{who} held up the collective ({how}); why is not in this log: its host or its code, not "
-        "the network.",
+        f"{who} held up the collective ({how}); why is not in this log: {where}.",
         evidence=lines,
         culprit="node" if nodes else "none",
         response="restart",
@@ -496,7 +524,7 @@ def find_network_fault(episode: Episode, log: TrainingLog, context: Context) -> 
     # A device that may not touch its own memory says nothing about a peer or a link.
     refused = [one for one in hard if one.status == LOCAL_PROTECTION]
     if refused and len(refused) == len(hard) and not events:
-        return _refused_memory(refused, log, context)
+        return _refused_memory(refused, context)
     hard = [one for one in hard if one not in refused]
     if lines and not events and _is_starting(episode, hard or lines[:1], log, context):
         evidence = [one.record.evidence() for one in hard or lines]
@@ -557,22 +585,8 @@ def _never_worked(broken: Finding) -> Finding:
     )
 
 
-def _refused_memory(lines: list[Complaint], log: TrainingLog, context: Context) -> Finding:
+def _refused_memory(lines: list[Complaint], context: Context) -> Finding:
     status = IB_STATUS[LOCAL_PROTECTION]
-    if len({one.local for one in lines}) > 1 and not log.figures.has_steps():
-        return finding(
-            "job.start_failed",
-            context.job_subject,
-            f"{status.name} on several nodes before any step: their network cards may not reach "
-            "the GPUs' memory. PCIe access control (ACS) or the IOMMU forbids that.",
-            evidence=[one.record.evidence() for one in lines],
-            culprit="none",
-            repair="investigate",
-            next_steps=(
-                "Run with NCCL_NET_GDR_LEVEL=0: if the job starts then, this is the cause.",
-                "lspci -vvv | grep 'ACSCtl.*SrcValid+'",
-            ),
-        )
     return finding(
         "job.rank_exit",
         Subject(job=context.job_name, node=lines[0].local),

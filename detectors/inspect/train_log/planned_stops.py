@@ -10,7 +10,9 @@ from detectors.inspect.train_log.records import Episode, LogRecord, TrainingLog
 from outrider.signals import Subject
 
 #: Kinds that report that the job was asked to stop.
-PLANS: Final = frozenset({"cancelled", "signal_received", "user_stop", "done", "reclaim"})
+PLANS: Final = frozenset(
+    {"cancelled", "signal_received", "user_stop", "done", "finished", "reclaim"}
+)
 #: Notices that may also be sent because a job is already broken: a cause that follows at once still
 #: counts.
 _WEAK: Final = frozenset({"signal_received", "done", "reclaim"})
@@ -19,6 +21,7 @@ _WEAK: Final = frozenset({"signal_received", "done", "reclaim"})
 SILENT_GAPS: Final = 20
 SILENT_SECONDS_MIN: Final = 1800.0
 _SPOT: Final = re.compile(r"\b(?:spot|preemptible) (?:vm|instance|node)", re.IGNORECASE)
+_OF_TEARDOWN: Final = re.compile(r"what\(\): |NCCL|driver shutting down|DataLoader worker")
 _WORDS: Final = {
     "time_limit": "its time limit was reached",
     "preempted": "it was preempted",
@@ -63,6 +66,8 @@ def find_planned_stop(
         causes: records that name a cause by themselves. trouble: all signs of failure, consequences
             too.
     """
+    if episode.records and (end := episode.records[0]).what == "finished":
+        return _after_the_end(end, causes, trouble, log, context)
     plans = _plans(episode, context)
     has_failed = any(tier(one) == 2 or exit_code(one) not in (None, 1) for one in causes)
     if has_failed or episode.of("watchdog_timeout"):
@@ -116,6 +121,38 @@ def find_planned_stop(
         f"The job did not fail: {words}. Errors after that are one side being ended before the "
         "other.",
         evidence=[plan.evidence(), *(one.evidence() for one in trouble[:3])],
+        state="resolved",
+    )
+
+
+def _after_the_end(
+    end: LogRecord,
+    causes: list[LogRecord],
+    trouble: list[LogRecord],
+    log: TrainingLog,
+    context: Context,
+) -> Finding | None:
+    """Return a finding if nothing but the teardown failed after a run's last step.
+
+    What a script does after its training may fail for reasons of its own. That does not matter to
+    a run that has reached its goal.
+    """
+    own = [
+        one
+        for one in causes
+        if one.cause and one.what != "segfault" and not _OF_TEARDOWN.search(one.record.text)
+    ]
+    was_killed = any(exit_code(one) in (-9, 137) for one in causes)
+    if (
+        own or was_killed or any(one.what == "watchdog_timeout" for one in trouble)
+    ) and log.success is None:
+        return None
+    why = "The job did not fail: it ran to its end."
+    return finding(
+        "job.planned_stop",
+        context.job_subject,
+        why + (" The errors after that are those of its teardown." if trouble else ""),
+        evidence=[end.evidence(), *(one.evidence() for one in trouble[:3])],
         state="resolved",
     )
 

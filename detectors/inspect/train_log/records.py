@@ -11,6 +11,7 @@ import re
 from collections import Counter, deque
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
+from itertools import pairwise
 from typing import Final
 
 import msgspec
@@ -20,6 +21,7 @@ from detectors.inspect.findings import EvidenceLine
 from detectors.inspect.kernel_lines import AS_KERNEL
 from detectors.inspect.sources import Source
 from detectors.inspect.train_log.figures import Figures
+from outrider.catalogue.message_book import MESSAGES, Message, MessageBook
 from outrider.parsers.host_reports import read_host_report
 from outrider.parsers.kernel_log import new_filter, relevant_lines
 from outrider.parsers.kernel_log_prefix import (
@@ -44,6 +46,8 @@ NODES_MAX = 50_000
 #: Step lines with growing step after the last sign of trouble that prove that the job goes on. One
 #: alone may be a line that was printed late.
 STEPS_TO_RECOVER: Final = 2
+#: Step lines that a launcher may print after a line that came after them.
+LATE_STEPS_MAX: Final = 200
 #: Step lines kept after each other record when several files are merged.
 STEPS_KEPT: Final = 3
 #: Lines of the odd rank that are searched for a reason.
@@ -88,6 +92,7 @@ FATAL: Final = frozenset(
         "elastic_exit",
         "task_exit",
         "exception",
+        "cause",
         "segfault",
         "nccl_error",
         "cuda_error",
@@ -95,8 +100,11 @@ FATAL: Final = frozenset(
     }
 )
 
+#: Kinds that do not show whether a job is well.
+_SAY_NOTHING: Final = FRAMES | {"address", "process_place", "harmless"}
+
 #: Kinds that are found by the text of an errno, which libraries also log when they try something.
-_OF_SYSTEM_CALLS: Final = ("storage_error", "host_oom", "port_in_use", "peer_connect")
+_OF_SYSTEM_CALLS: Final = ("storage_error", "host_oom", "port_in_use", "peer_connect", "cause")
 #: Messages that are the driver's whatever is before them; others have rules as ranks' lines.
 _DRIVER_MESSAGES: Final = ("NVRM: ", "nvidia-nvswitch")
 #: What always matters in a job's log, also where no rule knows the rest of the line.
@@ -157,6 +165,12 @@ class LogRecord(msgspec.Struct, gc=False):
         """Its own time stamp; None if it has none."""
         return self.record.wall
 
+    @property
+    def cause(self) -> Message | None:
+        """The entry by which the line names a cause, whatever else the log shows."""
+        entry = self.record.entry
+        return entry if entry and entry.role == "cause" and not entry.before_steps else None
+
     def evidence(self) -> EvidenceLine:
         """Return the line as evidence."""
         return EvidenceLine(line=self.line, text=self.record.text.strip(), file=self.file)
@@ -193,6 +207,7 @@ class TrainingLog:
 
     figures: Figures
     sources: Sequence[Source] = ()
+    messages: MessageBook = MESSAGES
     episodes: list[Episode] = field(default_factory=list)
     progress: list[LogRecord] = field(default_factory=list)
     results: list[LogRecord] = field(default_factory=list)
@@ -204,6 +219,10 @@ class TrainingLog:
     nodes: set[str] = field(default_factory=set)
     #: Serious lines that no rule reads, since the job last made progress.
     unread: list[LogRecord] = field(default_factory=list)
+    #: The first line of each harmless message that is worth a note.
+    notes: dict[str, LogRecord] = field(default_factory=dict)
+    #: The line by which the run has reached its goal.
+    success: LogRecord | None = None
 
     def node_at(self, address: str, context: Context) -> str | None:
         """Return the node behind an address that the context or the log itself names."""
@@ -218,7 +237,7 @@ class TrainingLog:
 
 def read_log(sources: Sequence[Source], context: Context) -> TrainingLog:
     """Read all sources: each in its own order, several merged by their stamps."""
-    log = TrainingLog(Figures(context), sources)
+    log = TrainingLog(Figures(context), sources, context.messages)
     years = [_year_in(source) for source in sources]
     known = next((year for year in years if year != YEAR_UNKNOWN), YEAR_UNKNOWN)
     years = [known if year == YEAR_UNKNOWN else year for year in years]
@@ -250,6 +269,7 @@ class _Builder:
         self._item: tuple[str | None, int | None] = (None, None)
         self._order = 0
         self._steps_unread = 0
+        self._steps_after_goal = 0
         self._ignored: LogRecord | None = None
 
     def add(self, one: LogRecord) -> None:
@@ -278,6 +298,16 @@ class _Builder:
         elif what == "connected":
             if self._open is not None and set(self._open.counts) == {"nccl_warn"}:
                 self._open = None  # NCCL has found a way around what it warned of
+        elif what == "harmless":
+            if record.entry is not None and record.entry.fault:
+                log.notes.setdefault(record.entry.name, one)
+        elif what == "progress":
+            self._advanced()
+        elif what == "finished":
+            self._finished(one)
+        elif what == "reason":
+            if self._open is not None:
+                self._open.add(one)
         elif what == "elastic_field":
             self._elastic(one)
         elif what in RESULTS:
@@ -305,7 +335,10 @@ class _Builder:
             return False
         if one.what != "unread":
             self._ignored = None
-        return one.what in ("unread", "exception") and one.line - start.line <= IGNORED_LINES_MAX
+        return (
+            one.what in ("unread", "exception", "cause")
+            and one.line - start.line <= IGNORED_LINES_MAX
+        )
 
     def _step(self, one: LogRecord, found: Step) -> None:
         if not one.counted:
@@ -319,8 +352,13 @@ class _Builder:
                 self._restart_since = True
                 advanced = True
             self._last_step = step
-        if not advanced:
-            return
+        if advanced:
+            self._advanced()
+
+    def _advanced(self) -> None:
+        self._steps_after_goal += 1
+        if self._steps_after_goal > LATE_STEPS_MAX:
+            self._log.success = None  # another run follows
         if self._log.unread:
             self._steps_unread += 1
             if self._steps_unread >= STEPS_TO_RECOVER:
@@ -329,6 +367,16 @@ class _Builder:
             self._steps_since += 1
             if self._steps_since >= STEPS_TO_RECOVER:
                 self._recover()
+
+    def _finished(self, one: LogRecord) -> None:
+        """Handle the regular end of a run: it has survived what came before."""
+        self._log.unread.clear()
+        if self._open is not None and not self._open.counts.keys() <= {"finished"}:
+            self._recover()
+        if one.record.entry is not None and one.record.entry.role == "success":
+            self._log.success = one
+            self._steps_after_goal = 0
+        self._trouble(one)
 
     def _recover(self) -> None:
         assert self._open is not None
@@ -472,13 +520,16 @@ def _year_in(source: Source) -> int:
 
 def _read(source: Source, year: int, log: TrainingLog) -> Iterator[LogRecord]:
     last = None
-    scanner = Scanner()
-    known = new_filter()
+    before = b""
+    scanner = Scanner(book=log.messages)
+    known = new_filter(log.messages)
     file = source.file
     hint = rank_of_file(source.name) if file else None
     for number, block in source.numbered_blocks():
-        for offset, record in _with_serious(block, scanner.feed(block), year):
-            source.is_understood = True
+        records = _with_reasons(block, scanner.feed(block, before), year)
+        before = block
+        for offset, record in _with_serious(block, records, year):
+            source.is_understood |= record.what not in _SAY_NOTHING
             wall = record.wall
             if wall is not None:
                 if record.yearless:
@@ -491,6 +542,24 @@ def _read(source: Source, year: int, log: TrainingLog) -> Iterator[LogRecord]:
                 record = msgspec.structs.replace(record, wall=wall, rank=rank)  # noqa: PLW2901
             yield LogRecord(number + offset, file, record, last)
         _keep_kernel(block, number, file, log, known)
+
+
+def _with_reasons(
+    block: bytes, records: list[tuple[int, Record]], year: int
+) -> list[tuple[int, Record]]:
+    """Add a record `reason` for each line below NCCL's `Last error:` that no rule reads."""
+    if b"Last error:" not in block:
+        return records
+    known = {offset for offset, _ in records}
+    lines = block.decode("utf-8", "replace").split("\n")
+    added = []
+    for offset, (heading, line) in enumerate(pairwise(lines), 1):
+        before, found, after = heading.partition("Last error:")
+        said = line.removeprefix(before).strip()
+        if found and not after.strip() and said and offset not in known:
+            groups = {"message": said[:200]}
+            added.append((offset, make_record("reason", line[:LINE_CHARS_MAX], groups, year)))
+    return sorted(records + added, key=lambda one: one[0])
 
 
 def _with_serious(

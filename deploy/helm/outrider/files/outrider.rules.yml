@@ -832,7 +832,7 @@ groups:
           cluster: "cluster"
           source: "rules"
         annotations:
-          summary: "The NVLink fabric of a node is not ready, so CUDA cannot start (error 802).{{ range $k, $v := $labels }}{{ if eq $k \"node\" }} node {{ $v }}{{ end }}{{ if eq $k \"gpu\" }} gpu {{ $v }}{{ end }}{{ if eq $k \"nic\" }} nic {{ $v }}{{ end }}{{ if eq $k \"switch\" }} switch {{ $v }}{{ end }}{{ if eq $k \"job\" }} job {{ $v }}{{ end }}{{ end }}"
+          summary: "The NVLink fabric of a node is not ready.{{ range $k, $v := $labels }}{{ if eq $k \"node\" }} node {{ $v }}{{ end }}{{ if eq $k \"gpu\" }} gpu {{ $v }}{{ end }}{{ if eq $k \"nic\" }} nic {{ $v }}{{ end }}{{ if eq $k \"switch\" }} switch {{ $v }}{{ end }}{{ if eq $k \"job\" }} job {{ $v }}{{ end }}{{ end }}"
           description: "Outrider confirmed node.fabric. Response: drain. Repair: investigate. Evidence and actions: `outrider incidents`."
           runbook: "outrider explain node.fabric"
       - alert: "OutriderNodeCheckFailed"

@@ -1,0 +1,101 @@
+"""Kernel messages that an entry of the catalogue explains (`catalogue/messages/kernel.toml`).
+
+Such a message is one layer of evidence, so live it pages. A rank that fails on that node soon
+afterwards is the second, and its job is restarted without the node.
+"""
+
+from collections.abc import Mapping
+from typing import Final
+
+from detectors.core.rules.base import ExitCause, Handler, Rule, RuleContext
+from detectors.core.state import JobState
+from outrider.catalogue import FAULTS, RESPONSES, Response
+from outrider.catalogue.codes import CodeBook
+from outrider.catalogue.message_book import Message
+from outrider.incidents import Evidence, Verdict, confirmation
+from outrider.signals import KernelPayload, Signal, Subject
+
+#: Suspicions end after this unless they are renewed.
+LASTS_SECONDS: Final = 600.0
+#: A message explains the exit of a rank this long: a collective's time-out may lie between.
+EXIT_SECONDS: Final = 600.0
+
+
+def reason_of(message: Message, subject: Subject) -> str:
+    """Return what a message means, with its first advice."""
+    return " ".join((message.meaning, *message.advice_for(subject)[:1]))
+
+
+class KernelMessageRule(Rule):
+    """Judges the kernel event `message`, which names its entry.
+
+    Args:
+        codes: the catalogue with the site's entries.
+    """
+
+    def __init__(self, context: RuleContext, codes: CodeBook) -> None:
+        super().__init__(context)
+        self._messages = codes.messages
+        #: node -> its newest message of a fault that ends jobs: when, its entry, and the part.
+        self._grave: dict[str, tuple[float, Message, Subject]] = {}
+
+    def reads(self) -> Mapping[str, Handler]:
+        return {"kernel": self._kernel}
+
+    def _kernel(self, signal: Signal, payload: KernelPayload, now: float) -> None:
+        node = signal.node
+        if payload.event != "message" or node is None or node not in self.cluster.row:
+            return
+        message = self._messages.named(str(payload.name))
+        if message is None or message.role != "cause" or message.log == "job":
+            self.cluster.count("unknown message")
+            return
+        subject = Subject(node=node, gpu=signal.gpu, pci=signal.pci, nic=signal.nic)
+        response = message.asks_for
+        if response == "restart":
+            self._grave[node] = (now, message, subject)
+        if response in ("drain", "restart"):
+            # Keeping an idle node out of work harms no job.
+            is_idle = self.thresholds.sees_jobs and not self.cluster.jobs_on(node)
+            response = "drain" if is_idle else self.thresholds.on_one_layer(response)
+        piece = confirmation(now, "kernel", subject, signal.text or message.headline)
+        if response != "ignore":
+            self._suspect(message, subject, piece, response, now)
+
+    def explain_exit(self, state: JobState, rank: int, text: str, now: float) -> ExitCause:
+        """Take the failure of a rank as the second layer for a grave message of its node."""
+        grave = self._grave.get(state.slots[rank][0])
+        if grave is None or grave[0] < max(state.began_t, now - EXIT_SECONDS):
+            return False
+        piece = confirmation(now, "process_exit", Subject(job=state.name, rank=rank), text)
+        self._suspect(grave[1], grave[2], piece, "restart", now)
+        return True
+
+    def node_booted(self, node: str, boot: str | int | None, again: bool, now: float) -> None:
+        if again:
+            self._grave.pop(node, None)
+
+    def node_repaired(self, node: str, now: float) -> None:
+        self._grave.pop(node, None)
+
+    def _suspect(
+        self, message: Message, subject: Subject, piece: Evidence, response: Response, now: float
+    ) -> None:
+        known = self.suspicions.find(message.fault, subject)
+        stronger = RESPONSES[RESPONSES.index(response) + 1 :]
+        if known is not None and known.verdict is Verdict.FAULTY and known.response in stronger:
+            return
+        is_acted_on = response in ("drain", "restart") and self.thresholds.needs_second_layer
+        self.suspicions.suspect(
+            message.fault,
+            subject,
+            now=now,
+            evidence=(piece,),
+            reason=reason_of(message, subject),
+            reason_code=message.name,
+            response=response,
+            culprit=message.culprit,
+            repair=message.repair,
+            decisive=is_acted_on or FAULTS[message.fault].decisive,
+            lasts=LASTS_SECONDS,
+        )

@@ -1,0 +1,124 @@
+"""Find lines that report a failure in words that no rule and no entry knows.
+
+They name no fault. They keep a log from being called healthy, and are quoted for a reader.
+"""
+
+import re
+from collections.abc import Iterator
+from itertools import islice
+from typing import Final
+
+from detectors.inspect.findings import EvidenceLine
+from detectors.inspect.sources import Source
+from outrider.catalogue.message_book import MessageBook
+from outrider.parsers.kernel_log import KernelLog, has_prefixes
+from outrider.parsers.kernel_log_prefix import is_kernel_log, is_program_report, split_record
+from outrider.parsers.mentions import without_mentions
+from outrider.parsers.train_log import parse_line
+
+#: Characters that are read of one line, and different lines that are read at the end of a log.
+LINE_CHARS_MAX: Final = 1000
+JOB_LINES_MAX: Final = 120
+KERNEL_LINES_MAX: Final = 2000
+#: Drivers try many things that fail in the first seconds after a boot.
+PROBING_SECONDS: Final = 60.0
+
+_NO_DIGITS: Final = str.maketrans("", "", "0123456789")
+#: All patterns are for lines in lower case. These words say that a process ended or a part broke.
+_FATAL: Final = re.compile(
+    r"(?<!non-)(?<!not )(?<!non)\bfatal\b|\baborted\b|\baborting\b|core dumped|\bpanic(?:ked|:)"
+    r"|terminate called|\bunrecoverable|bad termination|error executing job|^f\d{4} "
+)
+_FAILED: Final = re.compile(
+    r"\berror\b(?! (?:handl|report|record|type|injec|rate))|\bfail(?:ed|ure|ing)\b|\bcould not\b"
+    r"|\bunable to\b|\bcannot\b|timed out|\btimeout\b(?!\W?[=:(]| set)|\blost\b|\bh[au]ng\b"
+    r"|\bno (?:usable|available)|\buncorrect|\bunhealthy|\bexceeded\b|\bxid \d|[:=] *nan\b"
+    r"|sending nmi|\billegal\b|\bcorrupt"
+)
+#: Drivers of what training needs, and a level that some vendors print.
+_NEEDED_PART: Final = re.compile(
+    r"nvrm|nvidia|amdgpu|\bkfd|ascend|devdrv|habana|\bmlx\d|\bib_|infiniband|\bhfi1|\befa\b|bnxt"
+    r"|\bnvme|\bmd\d|raid|multipath|lustre|lnet|\bnfs|gpfs|mmfs|ceph|beegfs|weka|\[error\]"
+    r"|\bnmi\b|\bmce\b|\bedac|\baer\b"
+)
+#: NVIDIA's driver is silent after its start, and the kernel prints its frames only with a fault.
+_OF_NVIDIA: Final = re.compile(
+    r"^nvrm: (?!.*(?:loading|serial number|persistence|received event|gpu at pci|xid))"
+    r"|\+0x\w+/0x\w+ \[nvidia"
+)
+#: What healthy programs and machines print, settings, fields and source code.
+_HARMLESS: Final = re.compile(
+    r"harmless|ignor(?:ed|ing)|fall(?:ing|s)? ?back|deprecat|will retry|retrying|warn|\binfo\b"
+    r"|\bdebug\b|(?:^|\[|: )[wi]\d{0,4} |(?:\bno (?:\w+ ){0,2}|\b0 |without )(?:error|failure)"
+    r"|(?:error|fail\w*)\"? ?[:=] ?(?:0\b|none|null|false)|command line:|not a git repo|^wandb: "
+    r"|: (?:no|n/a|0)\s*$|best[ _]\w+\W+nan|taint|\bacpi\b|apparmor|\baudit\b|\busb \d|rc = -2$"
+    r"|\bdev(?:ice)? (?:fd|sr|loop)\d|write_(?:zeroes|same)|\(discard\)|invalid subnqn"
+    r"|^\W*(?:\[rank\d+\]: *)?(?:raise|except|if|def|return|import|from|export|file \"|frame #)"
+    r"|\.{6} |^\W*[\w.-]+ ?= ?\S+$|^\$ |\b(?:will \w+|stops|exits) (?:on|at|if|when)\b"
+)
+
+
+def has_failure(text: str) -> bool:
+    """Return whether one of the last lines of a text says that something failed."""
+    return any(_says_failure(_said(line)) for line in text.split("\n")[-JOB_LINES_MAX:])
+
+
+def is_fatal(line: EvidenceLine) -> bool:
+    """Return whether a line says that a process has ended."""
+    return _FATAL.search(_said(line.text)) is not None
+
+
+def unknown_of_job(source: Source, book: MessageBook) -> list[EvidenceLine]:
+    """Return the unknown failures after the last line that a rule or an entry knows as progress.
+
+    A run that has reached its end has none.
+    """
+    found = []
+    for line in islice(_different_lines(source), JOB_LINES_MAX):
+        record = parse_line(line.text, book=book)
+        if record is None:
+            if not is_kernel_log(line.text) and _says_failure(_said(line.text)):
+                found.append(line)
+        elif record.what in ("finished", "done", "ignored_traceback", "ignored_exception"):
+            return []
+        elif record.what in ("step", "progress"):
+            break
+    return found[::-1]
+
+
+def unknown_of_kernel(source: Source, book: MessageBook) -> list[EvidenceLine]:
+    """Return the unknown failures of parts that training needs, after the boot."""
+    is_bare = not has_prefixes(source.head_text)
+    rules = KernelLog(bare=is_bare, book=book)
+    found = []
+    for line in islice(_different_lines(source), KERNEL_LINES_MAX):
+        low = line.text.lower()
+        if not (_NEEDED_PART.search(low) or _FATAL.search(low)) or is_program_report(line.text):
+            continue
+        record = split_record(line.text, bare=is_bare)
+        if record is None or (record.t is not None and record.t < PROBING_SECONDS):
+            continue
+        said = _said(record.message)
+        is_known = rules.feed(line.text) or book.find("kernel", record.message)
+        if not is_known and "xid" not in said and (_OF_NVIDIA.search(said) or _says_failure(said)):
+            found.append(line)
+    return found[::-1]
+
+
+def _said(line: str) -> str:
+    return without_mentions(line[:LINE_CHARS_MAX]).lower()
+
+
+def _says_failure(said: str) -> bool:
+    return bool(_FATAL.search(said) or _FAILED.search(said)) and not _HARMLESS.search(said)
+
+
+def _different_lines(source: Source) -> Iterator[EvidenceLine]:
+    """Yield the lines of a log from its end; of those that differ in their digits alone, one."""
+    seen: set[str] = set()
+    for number, whole in source.last_lines():
+        text = whole[:LINE_CHARS_MAX].strip()
+        shape = text.translate(_NO_DIGITS)
+        if shape and shape not in seen:
+            seen.add(shape)
+            yield EvidenceLine(line=number, text=text, file=source.file)

@@ -1,0 +1,291 @@
+"""Messages of logs and reports: what each means, and what to do about it.
+
+The entries are in `messages/*.toml`, one file for each family, and are read at the first use. The
+section `[catalogue.message]` of the configuration adds and changes entries. The first entry that
+fits a line counts: a site's new entries, then the files in the order of `_FILES`.
+"""
+
+import re
+import shlex
+import tomllib
+from collections.abc import Callable, Mapping
+from functools import cache, lru_cache
+from pathlib import Path
+from typing import Final, Literal, NamedTuple
+
+import msgspec
+
+from outrider.catalogue.faults import FAULTS, Culprit, Repair, Response
+from outrider.errors import InputError
+from outrider.signals import Subject
+
+#: `job`: what ranks and launchers print. `kernel`: the kernel's own lines. `service`: what a
+#: daemon writes to a journal or beside a job. `report`: a field of a structured report or page.
+Log = Literal["job", "kernel", "service", "report"]
+#: `end`: the job has made its last step. `success`: it has also reached its goal.
+MessageRole = Literal["cause", "consequence", "progress", "end", "success", "harmless"]
+
+#: The files of each log. Those with specific messages come before those with general ones.
+_FILES: Final[dict[Log, tuple[str, ...]]] = {
+    "job": ("runs", "ascend", "rocm", "nccl", "start", "cuda", "data", "program"),
+    "kernel": ("kernel",),
+    "service": ("services",),
+    "report": ("reports",),
+}
+#: Groups of a pattern, and places in advice, that name a part.
+PART_NAMES: Final = ("node", "gpu", "pci", "nic")
+_PLACE: Final = re.compile(r"\{(" + "|".join(PART_NAMES) + r")\}")
+_NO_DIGITS: Final = str.maketrans("", "", "0123456789")
+#: Lines are filtered without their hexadecimal digits, so a literal needs other characters.
+_NO_HEXADECIMAL: Final = str.maketrans("", "", "0123456789abcdef")
+_LITERAL_CHARS_MIN: Final = 3
+#: Lines that differ in their digits alone have the same candidates, which are remembered.
+_SHAPES_MAX: Final = 2000
+_SHAPE_CHARS_MAX: Final = 400
+
+
+class MessageEntry(
+    msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, forbid_unknown_fields=True
+):
+    """A new message, or changes to one of the catalogue. Keys that are not set stay as they are."""
+
+    #: Where the message is printed: `job` (the default), `kernel`, `service` or `report`.
+    log: Log | None = None
+    #: Texts of which the line must contain one.
+    literals: tuple[str, ...] | None = None
+    #: A regular expression that the line must also match. Groups `node`, `gpu`, `pci` and `nic`
+    #: name the part.
+    pattern: str | None = None
+    #: What the line says of a failure; the default is `cause`.
+    role: MessageRole | None = None
+    #: Fault class of a cause, such as `storage.hang`.
+    fault: str | None = None
+    #: What is to blame; the default is that of the fault class.
+    culprit: Culprit | None = None
+    #: What the fault needs; the default is that of the fault class.
+    response: Response | None = None
+    #: What operators do; the default is that of the fault class.
+    repair: Repair | None = None
+    #: Whether a job is restarted after a rank has ended with this message.
+    restart_helps: bool | None = None
+    #: What the message means. The first sentence is the headline of a finding.
+    meaning: str | None = None
+    #: What to do, the first step first. `{node}`, `{gpu}`, `{pci}` and `{nic}` stand for names.
+    advice: tuple[str, ...] | None = None
+    #: Where the message is documented, or why the site has changed it.
+    source: str | None = None
+    #: Lines that the entry must match; `outrider config check` tries them.
+    examples: tuple[str, ...] | None = None
+    #: Lines that it must not match.
+    not_examples: tuple[str, ...] | None = None
+
+
+class Message(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """One entry. `MessageEntry` describes the fields that a site can set.
+
+    Attributes:
+        forms: kinds of records of `outrider.parsers`, of which the line must be one; an exception
+            is `exception.KIND`. Such an entry needs no literals.
+        above: texts of which one must be in the line or shortly above it, as in a traceback.
+        before_steps: it names the cause only in a job that has made no step. Later the same words
+            report a broken path, and the complaints of all ranks decide.
+        is_general: it says little, so the line is quoted, and a more specific one nearby wins.
+    """
+
+    name: str
+    log: Log = "job"
+    literals: tuple[str, ...] = ()
+    pattern: str = ""
+    forms: tuple[str, ...] = ()
+    above: tuple[str, ...] = ()
+    role: MessageRole = "cause"
+    before_steps: bool = False
+    is_general: bool = False
+    fault: str = ""
+    culprit: Culprit | None = None
+    response: Response | None = None
+    repair: Repair | None = None
+    restart_helps: bool | None = None
+    meaning: str = ""
+    advice: tuple[str, ...] = ()
+    source: str = ""
+    examples: tuple[str, ...] = ()
+    not_examples: tuple[str, ...] = ()
+
+    @property
+    def headline(self) -> str:
+        """The first sentence of its meaning."""
+        return self.meaning.partition(". ")[0].rstrip(".")
+
+    @property
+    def asks_for(self) -> Response:
+        """Its own response, or that of its class."""
+        return self.response or FAULTS[self.fault].response
+
+    @property
+    def is_restarted(self) -> bool:
+        """Whether a job is restarted after a rank has ended with this message."""
+        own = self.restart_helps
+        return FAULTS[self.fault].restart_helps if own is None else own
+
+    def advice_for(self, subject: Subject) -> tuple[str, ...]:
+        """Return the advice with the names of a part; an unknown name is written in capitals."""
+        names = subject.names()
+
+        def name(place: re.Match[str]) -> str:
+            return shlex.quote(str(names[place[1]])) if place[1] in names else place[1].upper()
+
+        return tuple(_PLACE.sub(name, step) for step in self.advice)
+
+
+class MessageMatch(NamedTuple):
+    """The entry of a line, and the parts that the line names (`PART_NAMES`)."""
+
+    message: Message
+    parts: dict[str, str]
+
+
+@cache
+def _load(log: Log) -> dict[str, Message]:
+    folder = Path(__file__).with_name("messages")
+    return {
+        name: msgspec.convert({"name": name, "log": log, **entry}, Message)
+        for file in _FILES[log]
+        for name, entry in tomllib.loads((folder / f"{file}.toml").read_text("utf-8")).items()
+    }
+
+
+@cache
+def _compiled(pattern: str) -> re.Pattern[str]:
+    return re.compile(pattern)
+
+
+def _match(message: Message, line: str) -> MessageMatch | None:
+    if message.literals and not any(map(line.__contains__, message.literals)):
+        return None
+    if not message.pattern:
+        return MessageMatch(message, {})
+    found = _compiled(message.pattern).search(line)
+    if found is None:
+        return None
+    groups = found.groupdict()
+    parts = {name: text for name in PART_NAMES if (text := groups.get(name))}
+    if not parts.get("gpu", "0").isdecimal():
+        del parts["gpu"]
+    return MessageMatch(message, parts)
+
+
+class MessageBook:
+    """The catalogue of messages with a site's entries.
+
+    Raises:
+        InputError: an entry of the site is incomplete, or fails one of its own examples.
+    """
+
+    def __init__(self, site: Mapping[str, MessageEntry] | None = None) -> None:
+        self._site = {name: _of_site(name, entry) for name, entry in (site or {}).items()}
+        self._logs: dict[Log, tuple[Message, ...]] = {}
+        self._bare: dict[Log, tuple[tuple[str, int], ...]] = {}
+        self._remembered = lru_cache(_SHAPES_MAX)(self._candidates)
+
+    def of(self, log: Log) -> tuple[Message, ...]:
+        """Return the entries of one log, in the order in which they are tried."""
+        if log not in self._logs:
+            known = _load(log)
+            new = [one for name, one in self._site.items() if one.log == log and name not in known]
+            self._logs[log] = (*new, *(self._site.get(name, one) for name, one in known.items()))
+        return self._logs[log]
+
+    def entries(self) -> list[Message]:
+        """Return the entries of all logs."""
+        return [one for log in _FILES for one in self.of(log)]
+
+    def named(self, name: str) -> Message | None:
+        """Return the entry of a name, or None."""
+        known = (_load(log).get(name) for log in reversed(_FILES))  # the small files first
+        return self._site.get(name) or next(filter(None, known), None)
+
+    def literals(self, *logs: Log) -> tuple[str, ...]:
+        """Return the texts without which a line has no entry, unless a parser knows its form."""
+        entries = (one for log in logs for one in self.of(log) if not one.forms)
+        return tuple(text for one in entries for text in one.literals)
+
+    def find(
+        self, log: Log, line: str, form: str = "", above: Callable[[], str] = str
+    ) -> MessageMatch | None:
+        """Return the first entry that fits a line, or None.
+
+        Args:
+            form: the kind of record that a parser has made of the line.
+            above: returns the lines shortly above it.
+        """
+        shape = line.translate(_NO_DIGITS)
+        find = self._remembered if len(shape) <= _SHAPE_CHARS_MAX else self._candidates
+        for message in find(log, shape, form):
+            found = _match(message, line)
+            if found and (not message.above or _has_any(f"{above()}\n{line}", message.above)):
+                return found
+        return None
+
+    def _candidates(self, log: Log, shape: str, form: str) -> tuple[Message, ...]:
+        """Return the entries that may fit a line, given without its digits."""
+        entries = self.of(log)
+        if log not in self._bare:
+            self._bare[log] = tuple(
+                (text.translate(_NO_DIGITS), place)
+                for place, one in enumerate(entries)
+                for text in one.literals or ("",)
+            )
+        places = dict.fromkeys(place for text, place in self._bare[log] if text in shape)
+        fitting = (entries[place] for place in places)
+        family = form.partition(".")[0]
+        return tuple(one for one in fitting if not one.forms or {form, family} & set(one.forms))
+
+
+def _has_any(text: str, literals: tuple[str, ...]) -> bool:
+    return any(map(text.__contains__, literals))
+
+
+def _of_site(name: str, entry: MessageEntry) -> Message:
+    known = next(filter(None, (_load(log).get(name) for log in _FILES)), None)
+    changes = {
+        key: value for key, value in msgspec.structs.asdict(entry).items() if value is not None
+    }
+    message = msgspec.structs.replace(known or Message(name=name, source="the site"), **changes)
+    if known is not None and message.log != known.log:
+        raise InputError(f"catalogue.message.{name}: the log of a known entry is {known.log}")
+    if (problem := _problem(message) or _failed_example(message, entry)) is not None:
+        raise InputError(f"catalogue.message.{name}: {problem}")
+    return message
+
+
+def _problem(message: Message) -> str | None:
+    """Return what makes an entry unusable, or None."""
+    if not message.literals and not message.forms:
+        return "is not in the catalogue, so it needs `literals`"
+    for text in message.literals:
+        if len(text.translate(_NO_HEXADECIMAL)) < _LITERAL_CHARS_MIN or "\n" in text:
+            return f"the literal {text!r} needs one line with three characters besides 0-9 and a-f"
+    if message.fault and message.fault not in FAULTS:
+        return f"unknown fault class {message.fault!r}"
+    if message.role == "cause" and not (message.fault and message.meaning):
+        return "a cause needs `fault` and `meaning`"
+    try:
+        _compiled(message.pattern)
+    except (re.error, RecursionError, OverflowError) as error:
+        return f"`pattern` is not a regular expression: {error}"
+    return None
+
+
+def _failed_example(message: Message, entry: MessageEntry) -> str | None:
+    for line in entry.examples or ():
+        if _match(message, line) is None:
+            return f"does not match its example {line!r}"
+    for line in entry.not_examples or ():
+        if _match(message, line) is not None:
+            return f"matches its counter-example {line!r}"
+    return None
+
+
+#: The catalogue without entries of a site.
+MESSAGES: Final = MessageBook()

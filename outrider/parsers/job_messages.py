@@ -1,0 +1,78 @@
+"""Join what the parsers read of a job's line with the line's entry in the catalogue of messages."""
+
+from collections.abc import Callable
+from typing import Final
+
+import msgspec
+
+from outrider.catalogue.message_book import MessageBook, MessageMatch, MessageRole
+from outrider.parsers.mentions import without_mentions
+from outrider.parsers.prefixes import visible_text
+from outrider.parsers.train_log_rule import TEXT_CHARS_MAX, Record, make_record
+from outrider.signals import Signal
+
+#: Role of an entry -> kind of the record of its line.
+_KINDS: Final[dict[MessageRole, str]] = {
+    "cause": "cause",
+    "consequence": "teardown",
+    "progress": "progress",
+    "end": "finished",
+    "success": "finished",
+    "harmless": "harmless",
+}
+#: Reports about the machine, which the rules for machines judge.
+_OF_THE_MACHINE: Final = frozenset(
+    {"gpu_report", "host_report", "switch_report", "xid_report", "carrier_report", "diagnosis"}
+)
+#: Forms whose fields say more than that the line is a cause.
+_KEPT: Final = frozenset({"exception", "cuda_error"})
+
+
+def with_entry(
+    record: Record | None, line: str, book: MessageBook, year: int, above: Callable[[], str] = str
+) -> Record | None:
+    """Return the record of a line with its entry; None if no parser and no entry knows the line.
+
+    Args:
+        record: what a parser has read of the line.
+        above: returns the lines shortly above it.
+    """
+    if record is not None and record.what in _OF_THE_MACHINE:
+        return record
+    found = _find(record, line, book, above)
+    if found is not None and (said := without_mentions(visible_text(line))) != line:
+        found = _find(record, said, book, above)
+    if found is None:
+        return record
+    entry, parts = found
+    keeps_form = record is not None and (entry.forms or entry.before_steps or record.what in _KEPT)
+    if record is None or not (keeps_form and entry.role == "cause"):
+        kind = "setup" if entry.before_steps else _KINDS[entry.role]
+        record = make_record(kind, visible_text(line), dict(parts), year)
+    return msgspec.structs.replace(record, entry=entry)
+
+
+def _find(
+    record: Record | None, line: str, book: MessageBook, above: Callable[[], str]
+) -> MessageMatch | None:
+    if record is None:
+        return book.find("job", line, "", above) or book.find("service", line)
+    form = f"exception.{record.details.kind}" if record.what == "exception" else record.what
+    return book.find("job", line, form, above)
+
+
+def error_signal(record: Record, t: float, *, node: str | None, job: str | None) -> Signal | None:
+    """Return the signal `rank_error` of a line that may say why its rank ends, or None."""
+    entry = record.entry
+    if entry is None or entry.role != "cause" or entry.log != "job":
+        return None
+    return Signal(
+        t=t,
+        kind="rank_error",
+        node=node,
+        job=job,
+        rank=record.rank,
+        data={"message": entry.name},
+        text=record.text[:TEXT_CHARS_MAX],
+        source="log",
+    )

@@ -1,0 +1,201 @@
+"""Structured reports of tools, as fields: `nvidia-smi -q [-x]`, `dcgmi diag -j`, `sinfo`, `sacct`.
+
+A field becomes a line `TOOL NAME: VALUE`. What it means is in `catalogue/messages/reports.toml`.
+
+Sources: nvsmi_device_v12.dtd and nvidia-smi(1); DCGM 2 to 4 (`dcgmi/Diag.cpp`); sinfo(1), sacct(1).
+"""
+
+import json
+import re
+from collections.abc import Callable, Iterator
+from typing import Any, Final, NamedTuple
+from xml.parsers import expat
+
+
+class Field(NamedTuple):
+    """One value of a report, the number of its line, and what it is about."""
+
+    text: str
+    line: int
+    node: str | None = None
+    gpu: int | None = None
+    pci: str | None = None
+    job: str | None = None
+
+
+class ReportError(ValueError):
+    """A report is cut off or damaged, or says that its tool did not run."""
+
+
+Reader = Callable[[str], Iterator[Field]]
+
+_XML: Final = re.compile(r"\A(?:.*\n){0,6}?\s*(?:<\?xml.*|<!DOCTYPE.*)?<nvidia_smi_log>")
+_QUERY: Final = re.compile(r"\A(?:.*\n){0,3}?=+NVSMI LOG=+")
+_QUERY_LINE: Final = re.compile(r"\s|$|GPU [\dA-Fa-f]{4,8}:|[A-Z][\w ]{1,40} {2,}: |=+NVSMI")
+_DCGM: Final = re.compile(r'\A(?:.*\n){0,3}?\s*\{[\s\S]{0,20000}?"DCGM (?:GPU )?Diagnostic"\s*:')
+_PCI: Final = re.compile(r"([\dA-Fa-f]{4,8}):([\dA-Fa-f]{2}:[\dA-Fa-f]{2})\.\d")
+_WORD: Final = re.compile(r"\S+")
+_NODE_COLUMNS: Final = ("NODELIST", "HOSTNAMES")
+#: Lines that may precede a table: the command, and the date that `sinfo -l` prints.
+_LINES_BEFORE_MAX: Final = 3
+#: Levels of a report that are read; those of NVIDIA have six.
+_DEPTH_MAX: Final = 16
+
+
+def reader_of(head: str) -> Reader | None:
+    """Return the reader of the report that a file begins with; None if it is not one report."""
+    if "<nvidia_smi_log>" in head and _XML.match(head):
+        return _read_xml
+    if "NVSMI LOG" in head and (title := _QUERY.match(head)):
+        rest = head[title.end() :].split("\n")[:-1]
+        return _read_query if all(map(_QUERY_LINE.match, rest)) else None
+    if ' Diagnostic"' in head and _DCGM.match(head):
+        return _read_dcgm
+    for line in head.split("\n", _LINES_BEFORE_MAX)[:_LINES_BEFORE_MAX]:
+        if _is_header(line):
+            return _read_table
+    return None
+
+
+def _address(text: str) -> str | None:
+    match = _PCI.search(text)
+    return match and f"{int(match[1], 16):04x}:{match[2].lower()}"
+
+
+def _read_xml(text: str) -> Iterator[Field]:
+    start = text.index("<nvidia_smi_log>")  # without the prologue, no entity can be declared
+    lines_before = text.count("\n", 0, start)
+    parser = expat.ParserCreate()
+    parser.buffer_text = True
+    fields: list[Field] = []
+    path: list[str] = []
+    gpus: list[str | None] = []
+
+    def begin(name: str, attributes: dict[str, str]) -> None:
+        path.append(name)
+        if len(path) == 2 and name == "gpu":
+            gpus.append(_address(attributes.get("id", "")))
+
+    def value(data: str) -> None:
+        if data.strip() and 2 < len(path) <= _DEPTH_MAX and path[1] == "gpu":
+            said = f"nvidia-smi {'/'.join(path[2:])}: {data.strip()}"
+            fields.append(Field(said, lines_before + parser.CurrentLineNumber, pci=gpus[-1]))
+
+    parser.StartElementHandler = begin
+    parser.EndElementHandler = lambda _name: path.pop()
+    parser.CharacterDataHandler = value
+    body, end, _ = text[start:].partition("</nvidia_smi_log>")
+    try:
+        parser.Parse(body + end, True)
+    except expat.ExpatError as error:
+        yield from fields
+        where = lines_before + error.lineno
+        raise ReportError(f"its XML is cut off or damaged in line {where}") from None
+    yield from fields
+
+
+def _read_query(text: str) -> Iterator[Field]:
+    pci = None
+    headings: list[tuple[int, str]] = []
+    for number, line in enumerate(text.split("\n"), 1):
+        if line.startswith("GPU "):
+            pci = _address(line)
+            headings.clear()
+        if pci is None or not line[:1].isspace() or not line.strip():
+            continue
+        indent = len(line) - len(line.lstrip())
+        headings = [one for one in headings[:_DEPTH_MAX] if one[0] < indent]
+        name, has_value, value = line.partition(" : ")
+        headings.append((indent, "_".join(name.lower().split())))
+        if has_value:
+            path = "/".join(heading for _, heading in headings)
+            yield Field(f"nvidia-smi {path}: {value.strip()}", number, pci=pci)
+
+
+def _read_dcgm(text: str) -> Iterator[Field]:
+    try:
+        whole, _ = json.JSONDecoder().raw_decode(text, text.index("{"))
+        report = whole.get("DCGM Diagnostic") or whole.get("DCGM GPU Diagnostic") or {}
+        statuses = (text.count("\n", 0, one.start()) + 1 for one in re.finditer('"status"', text))
+        for category in report.get("test_categories") or ():
+            for test in category["tests"]:
+                yield from _dcgm_results(test, statuses)
+        if error := report.get("runtime_error"):
+            raise ReportError(f"the diagnostic did not run to its end: {str(error)[:200]}")
+    except ReportError:
+        raise
+    except (ValueError, LookupError, AttributeError, TypeError, RecursionError):
+        raise ReportError("its JSON is cut off, or not that of `dcgmi diag -j`") from None
+
+
+def _dcgm_results(test: dict[str, Any], lines: Iterator[int]) -> Iterator[Field]:
+    """Yield the results of one test; its summary only if no GPU's result has the same status."""
+    results = test.get("results") or []
+    summary = [test["test_summary"]] if "test_summary" in test else []
+    for result in results + summary:
+        line = next(lines, 1)
+        status = str(result["status"])
+        is_repeated = result in summary and any(one["status"] == status for one in results)
+        if is_repeated or status.lower().startswith(("skip", "not run")):
+            continue
+        warnings = result.get("warnings") or []
+        said = [
+            str(one.get("warning", "") if isinstance(one, dict) else one)
+            for one in (warnings if isinstance(warnings, list) else [warnings])
+        ]
+        number = next(
+            (result[key] for key in ("entity_id", "gpu_id", "gpu_ids") if key in result), ""
+        )
+        is_gpu = result.get("entity_group", "GPU") == "GPU" and str(number).isdecimal()
+        text = " ".join(f"dcgmi {test['name']}: {status}: {' '.join(said)}".split()).rstrip(":")
+        yield Field(text, line, gpu=int(number) if is_gpu else None)
+
+
+def _is_header(line: str) -> bool:
+    if not re.fullmatch(r"[A-Za-z_:/()| ]+", line.strip()):
+        return False
+    names = set(line.upper().replace("|", " ").split())
+    is_of_nodes = bool(names & set(_NODE_COLUMNS)) and bool(names & {"STATE", "REASON"})
+    is_queue = "JOBID" in names and not names & {"EXITCODE", "ELAPSED"}
+    return not is_queue and (is_of_nodes or {"JOBID", "STATE"} <= names)
+
+
+def _read_table(text: str) -> Iterator[Field]:
+    lines = text.split("\n")
+    first = next(number for number, line in enumerate(lines) if _is_header(line))
+    header = lines[first]
+    ruler = lines[first + 1] if "".join(lines[first + 1 : first + 2]).startswith("--") else ""
+    for number, line in enumerate(lines[first + 1 + bool(ruler) :], first + 2 + bool(ruler)):
+        if not line.strip():
+            continue
+        row = _cells(header, ruler, line)
+        job = row.get("JOBID")
+        node = next((row[name] for name in _NODE_COLUMNS if row.get(name)), None)
+        if job is not None:
+            if not (job[:1].isdecimal() and re.match(r"[A-Z_]{5}", row.get("STATE", ""))):
+                raise ReportError(f"line {number} is not a row of its table")
+            state = row["STATE"].split()[0].rstrip("+")
+            yield Field(f"sacct {state}: {row.get('EXITCODE', '')}", number, job=job.split(".")[0])
+        elif node is not None:
+            reason = row.get("REASON", "none")
+            said = f"sinfo {row.get('STATE') or 'down'}"  # `sinfo -R` lists only such nodes
+            yield Field(said if reason == "none" else f"{said}: {reason}", number, node=node)
+        elif row.get("NODES") != "0":
+            raise ReportError(f"line {number} is not a row of its table")
+
+
+def _cells(header: str, ruler: str, line: str) -> dict[str, str]:
+    """Return a row by the names of its columns. Only a reason and a state may contain blanks."""
+    names = header.upper().replace("|", " ").split()
+    if "|" in header:
+        return dict(zip(names, line.split("|"), strict=False))
+    if ruler:
+        spans = (word.span() for word in _WORD.finditer(ruler))
+        return {name: line[a:b].strip() for name, (a, b) in zip(names, spans, strict=False)}
+    words = line.split()
+    extra = len(words) - len(names)
+    if "REASON" in names and extra > 0:
+        at = names.index("REASON")
+        words[at : at + extra + 1] = [" ".join(words[at : at + extra + 1])]
+    is_whole = len(words) == len(names) or (len(words) == len(names) - 1 and "0" in words)
+    return dict(zip(names, words, strict=False)) if is_whole else {}

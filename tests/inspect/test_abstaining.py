@@ -1,0 +1,155 @@
+"""Healthy reports and successful runs have no finding, and the unknown is not called healthy."""
+
+import json
+
+import pytest
+from click.testing import CliRunner
+from inspect_cases import steps
+
+from detectors.inspect.command import inspect
+
+
+def ask(text: str, *options: str) -> tuple[int, list[dict], str]:
+    """Return the exit status, the findings, and the reason for a refusal."""
+    done = CliRunner().invoke(inspect, ["--json", *options, "-"], input=text, standalone_mode=False)
+    found = [json.loads(line) for line in done.stdout.splitlines()]
+    return (2 if done.exception else done.return_value), found, str(done.exception)
+
+
+def xml(failure: str = "No", uncorrectable: int = 0) -> str:
+    gpu = """<gpu id="00000000:{}:00.0">
+      <ecc_mode><pending_ecc>Enabled</pending_ecc></ecc_mode>
+      <ecc_errors>
+        <volatile><dram_uncorrectable>{}</dram_uncorrectable></volatile>
+        <aggregate><dram_uncorrectable>3</dram_uncorrectable></aggregate>
+      </ecc_errors>
+      <remapped_rows>
+        <remapped_row_unc>1</remapped_row_unc><remapped_row_failure>{}</remapped_row_failure>
+      </remapped_rows>
+    </gpu>"""
+    gpus = gpu.format("1B", 0, "No") + gpu.format("4E", uncorrectable, failure)
+    return f'<?xml version="1.0" ?>\n<nvidia_smi_log>\n{gpus}\n</nvidia_smi_log>\n'
+
+
+def query(pending: str) -> str:
+    return (
+        "\n==============NVSMI LOG==============\n\nAttached GPUs      : 1\nGPU 00000000:4E:00.0\n"
+        "    ECC Mode\n        Pending      : Enabled\n"
+        f"    Remapped Rows\n        Pending      : {pending}\n"
+    )
+
+
+def diagnostic(status: str, name: str = "memory", warning: str = "mismatch") -> str:
+    results = [
+        {"entity_id": 0, "status": "Pass"},
+        {"entity_id": 5, "status": status, "warnings": [{"warning": warning}]},
+    ]
+    tests = [{"name": name, "results": results, "test_summary": {"status": status}}]
+    return json.dumps({"DCGM Diagnostic": {"test_categories": [{"tests": tests}]}}, indent=1)
+
+
+SINFO = "PARTITION AVAIL  TIMELIMIT  NODES  STATE NODELIST\ntrain* up infinite 3 alloc n[1-3]\n"
+REASONS = "REASON    USER  TIMESTAMP  NODELIST\nKill task failed root 2026-01-02T03:04:05 n4\n"
+SACCT = "JobID|JobName|State|ExitCode\n7|oom-failed-test|COMPLETED|0:0\n"
+COLUMNS = "JobID    State ExitCode\n----- ---------- --------\n8     OUT_OF_ME+    0:125\n"
+NPU = 'npu_chip_info_health_status{{id="3",pcie_bus_info="0000:84:00.0"}} {}\n'
+ECC = 'gpu_ecc_uncorrect_total{{gpu_id="3"}}'
+AMD = f"# t=0\n{ECC} 1\n# t=60\n{ECC} {{}}\n"
+GOAL = ':::MLLOG {"key": "run_stop", "value": null, "metadata": {"status": "success"}}\n'
+END = "`Trainer.fit` stopped: `max_steps=9` reached.\n"
+TEARDOWN = "  what():  NCCL error in: a.cpp:7, invalid usage\nSegmentation fault\n"
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        xml(),
+        query("No"),
+        diagnostic("Pass"),
+        SINFO,
+        SACCT,
+        NPU.format(1),
+        AMD.format(1),
+        steps(1, 5) + END + TEARDOWN,
+        steps(1, 5) + GOAL + "KeyError: 'summary'\n",
+        "ModuleNotFoundError: No module named 'apex'\nERROR: could not set the clocks\n" + GOAL,
+        steps(1, 5) + GOAL + steps(6, 3) + TEARDOWN,
+        "ERROR: the first mirror failed\n" + steps(1, 5),
+        "[900.0] amdgpu 0000:46:00.0: 3 correctable hardware errors detected in umc block\n",
+    ],
+)
+def test_healthy_input_has_no_finding(text: str) -> None:
+    assert ask(text)[:2] == (0, [])
+
+
+@pytest.mark.parametrize(
+    ("text", "fault", "subject"),
+    [
+        (xml("Yes", 4), "gpu.row_remap_failed", {"pci": "0000:4e:00"}),
+        (xml("No", 4), "gpu.ecc_contained", {"pci": "0000:4e:00"}),
+        (query("Yes"), "gpu.row_remap_pending", {"pci": "0000:4e:00"}),
+        (diagnostic("Fail"), "gpu.other", {"gpu": 5}),
+        (
+            diagnostic("Fail", "software", "Persistence mode is off"),
+            "node.check_failed",
+            {"gpu": 5},
+        ),
+        (SINFO + "train* up infinite 1 down* n4\n", "node.lost", {"node": "n4"}),
+        (REASONS, "node.reported", {"node": "n4"}),
+        (SACCT + "8|a|FAILED|1:0\n8.0|a|NODE_FAIL|1:0\n", "node.lost", {"job": "8"}),
+        (COLUMNS, "job.oom", {"job": "8"}),
+        (NPU.format(0), "gpu.other", {"gpu": 3, "pci": "0000:84:00"}),
+        (AMD.format(2), "gpu.ecc_contained", {"gpu": 3}),
+        (steps(1, 5) + END + "OSError: [Errno 28] No space left on device\n", "storage.full", {}),
+        (steps(1, 5) + END + "KeyError: 'summary'\n", "job.app_error", {}),
+        (
+            "Feb  3 06:12:09 head slurmctld[3]: error: Setting node n4 state to INVAL with "
+            "reason:gres/gpu count reported lower than configured (7 < 8)\n",
+            "gpu.missing",
+            {"node": "n4"},
+        ),
+    ],
+)
+def test_faulty_twin_names_its_part(text: str, fault: str, subject: dict) -> None:
+    status, found, _ = ask(text)
+    assert (status, [(one["fault"], one["subject"]) for one in found]) == (1, [(fault, subject)])
+
+
+@pytest.mark.parametrize(
+    ("text", "said"),
+    [
+        (steps(1, 5) + "ERROR: the tokenizer could not be built\n", "line 6 reports a failure"),
+        ("[900.0] NVRM: something entirely new\n", "line 1 reports a failure"),
+        ("[900.0] [ascend] [ERROR] [devdrv] something new\n", "line 1 reports a failure"),
+        ('# TYPE acme_ok gauge\nacme_ok{card="1"} 0\n', "no line that Outrider knows"),
+        ("n1:7:9 [0] NCCL INFO Bootstrap : Using eth0:10.0.0.1<0>\n", "no line that Outrider"),
+        ('{"DCGM Diagnostic": {"runtime_error": "no host engine"}}', "no host engine"),
+        ('{"DCGM Diagnostic": {"test_categories": [7', "cut off"),
+        ("<nvidia_smi_log></nvidia_smi_log>", "without any result"),
+    ],
+)
+def test_unknown_input_is_neither_healthy_nor_a_fault(text: str, said: str) -> None:
+    status, found, refusal = ask(text)
+    assert (status, found) == (2, []) and said in refusal
+
+
+def test_cut_report_is_judged_as_far_as_it_goes() -> None:
+    assert ask(xml()[:-40])[:2] == (2, [])
+    assert ask(xml("Yes")[:-40], "--kind", "kmsg")[0] == 1
+
+
+FAILED = "[rank0]: torch.distributed.DistBackendError: NCCL error in: a.cpp:7, internal error\n"
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        f"n1:7:9 [0] a.cc:1 NCCL WARN The moon is in the wrong phase\n{FAILED}",
+        f"{FAILED}[rank0]: Last error:\n[rank0]: The moon is in the wrong phase\n",
+        "[rank0]: RuntimeError: The moon is in the wrong phase\n",
+    ],
+)
+def test_unknown_reason_is_quoted_and_not_judged(text: str) -> None:
+    (found,) = ask(steps(1, 5) + text)[1]
+    assert found["fault"] == "job.rank_exit" and "wrong phase" in found["explanation"]
+    assert "own code" not in found["explanation"] and "consequences" not in found["explanation"]

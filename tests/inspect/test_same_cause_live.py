@@ -1,0 +1,123 @@
+"""A rank's exit has the same cause live as in `outrider inspect`, and its text drains no node."""
+
+from pathlib import Path
+
+import msgspec
+import pytest
+from inspect_cases import Case, steps
+from test_train_log_variants import CASES
+
+from detectors.inspect.context import Context, make_context
+from detectors.inspect.kinds import analyzer_of
+from detectors.inspect.sources import Source
+from detectors.replay.runner import Replay
+from outrider.catalogue.message_book import MESSAGES, Message
+from outrider.config.policy import Policy
+from outrider.fleet import Auto, Fleet, Job, Node
+from outrider.incidents import Action, IncidentChange
+from outrider.parsers.job_messages import error_signal
+from outrider.parsers.kernel_log import KernelLog
+from outrider.parsers.train_log import Scanner
+from outrider.signals import Signal
+
+SCANNER = Scanner()
+EXIT = Signal(t=6.0, kind="process_exit", job="j", rank=3, node="n2", value=1)
+ECC = "RuntimeError: CUDA error: uncorrectable ECC error encountered"
+
+
+def live(*signals: Signal, has_steps: bool = True) -> tuple[list[IncidentChange], set[str]]:
+    """Return the incidents that no other explains, and the actions that were ordered."""
+    fleet = Fleet(
+        nodes=(
+            Node(node="n1", gpus=2),
+            Node(node="n2", gpus=3),
+            Node(node="n3", gpus=3),
+        ),
+        jobs=(
+            Job(job="j", slots=(("n1", 0), ("n1", 1), ("n2", 0), ("n2", 1))),
+            Job(job="neighbour", slots=(("n2", 2),)),
+        ),
+        witnesses=("w1",),
+        spares=("n3",),
+        auto=Auto(heartbeat_s=1.0),
+    )
+    replay = Replay(fleet, Policy(mode="act"))
+    progress = [Signal(t=n, kind="step", job="j", value=n) for n in range(1, 5) if has_steps]
+    decisions = [one for signal in (*progress, *signals) for one in replay.feed(signal)]
+    decisions += replay.finish(after_seconds=15.0)
+    last = {one.incident: one for one in decisions if isinstance(one, IncidentChange)}
+    changes = [
+        replay.council.incidents[one.incident].change(one.t, one.event)
+        for one in last.values()
+        if not one.details.merged_into
+    ]
+    actions = {one.action for one in decisions if isinstance(one, Action) and not one.refused}
+    return changes, actions
+
+
+def printed(text: str, t: float = 5.0) -> list[Signal]:
+    records = SCANNER.feed(text.encode())
+    return [one for _, record in records if (one := error_signal(record, t, node="n2", job="j"))]
+
+
+@pytest.mark.parametrize(
+    "entry", [one for one in MESSAGES.of("job") if one.role == "cause"], ids=lambda one: one.name
+)
+def test_every_cause_has_one_answer(entry: Message, tmp_path: Path) -> None:
+    text = entry.examples[0]
+    (tmp_path / "log").write_text(("" if entry.before_steps else steps(1, 4)) + text)
+    (found,) = analyzer_of("train_log")([Source(tmp_path / "log")], Context())
+    (incident,), actions = live(*printed(text), EXIT, has_steps=not entry.before_steps)
+    assert incident.fault == found.fault == entry.fault
+    assert entry.meaning in incident.explanation and entry.meaning in found.explanation
+    assert "neighbour" not in repr(incident)
+    assert ("restart" in actions) == entry.is_restarted
+    assert "quarantine" not in actions and "drain" not in actions
+
+
+@pytest.mark.parametrize("case", CASES, ids=lambda case: case.name)
+def test_training_log_has_one_cause(case: Case, tmp_path: Path) -> None:
+    """Where `inspect` names a message, witnesses do so from all lines of that rank."""
+    (tmp_path / "log").write_text(case.text, encoding="utf-8")
+    found = analyzer_of("train_log")([Source(tmp_path / "log")], make_context(case.context))
+    for one in found:
+        if one.data.message and one.state == "open" and one.response != "ignore":
+            own = [each for each in printed(case.text) if each.rank in (None, one.subject.rank)]
+            as_rank_3 = [msgspec.structs.replace(each, rank=3) for each in own]
+            incidents, _ = live(*as_rank_3, EXIT, has_steps=False)
+            assert [incident.fault for incident in incidents] == [one.fault]
+
+
+def test_text_from_the_sdk_is_looked_up() -> None:
+    raised = Signal(t=5.0, kind="rank_error", job="j", rank=3, text="KeyError: 'labels'")
+    assert [one.fault for one in live(raised, EXIT)[0]] == ["job.app_error"]
+
+
+def test_error_that_the_job_survived_names_nothing() -> None:
+    later = Signal(t=11.0, kind="step", job="j", value=5)
+    killed = Signal(t=12.0, kind="process_exit", job="j", rank=3, value=-9)
+    assert [one.fault for one in live(*printed(ECC), later, killed)[0]] == ["job.rank_exit"]
+
+
+def test_error_that_is_read_after_the_exit_is_added_to_its_incident() -> None:
+    (incident,), _ = live(EXIT, *printed(ECC, 6.5))
+    assert incident.fault == "job.rank_exit"
+    assert any("ECC" in piece.text for piece in incident.evidence)
+
+
+@pytest.mark.parametrize("t", [5.5, 6.5])
+def test_printed_error_does_not_hide_the_kernels_report(t: float) -> None:
+    xid = Signal(t=t, kind="xid", node="n2", gpu=1, value=95)
+    incidents, actions = live(*sorted([*printed(ECC), EXIT, xid], key=lambda one: one.t))
+    assert "gpu" in [one.culprit for one in incidents] and ("quarantine" in actions)
+
+
+@pytest.mark.parametrize("name", ["amdgpu_uncorrectable", "ascend_heartbeat_lost"])
+def test_kernel_message_pages_until_a_rank_fails_on_its_node(name: str) -> None:
+    entry = MESSAGES.named(name)
+    read = KernelLog().feed(f"Mar 12 07:00:00 n2 kernel: {entry.examples[0]}")
+    reported = Signal(t=5.0, kind=read.kind, node="n2", gpu=read.gpu, pci=read.pci, data=read.data)
+    (alone,), actions = live(reported)
+    assert (alone.fault, alone.response, ("restart" in actions)) == (entry.fault, "page", False)
+    (both,), actions = live(reported, EXIT)
+    assert (both.fault, both.culprit, ("quarantine" in actions)) == (entry.fault, "gpu", True)
