@@ -54,8 +54,13 @@ sbom: tools
 	mkdir -p out
 	$(BIN)/python deploy/images/sbom.py > out/sbom.cdx.json
 
+# All benchmarks that need no input and no other environment; they take hours. One that misses its
+# goal ends with a non-zero status, and the rest still run.
+BENCHMARKS := $(filter-out bench/fuzz_parsers.py bench/inspect_accuracy.py,$(wildcard bench/*.py))
 bench: env-dev
-	@for script in bench/*.py; do echo "== $$script"; $(BIN)/python $$script || exit 1; done
+	@missed=; for script in $(BENCHMARKS); do \
+	  echo "== $$script"; $(BIN)/python $$script || missed="$$missed $$script"; \
+	done; [ -z "$$missed" ] || { echo "make: failed or missed their goal:$$missed" >&2; exit 1; }
 
 sim: env
 	$(BIN)/outrider simulate --seed $(SEED)
