@@ -44,6 +44,16 @@ class ScriptFault(msgspec.Struct, frozen=True, kw_only=True):
     steps: int = 1
 
 
+def _wait_in_loader(seconds: float) -> None:
+    """Wait for a batch of a real `DataLoader`, without a draw from the job's generators."""
+    import torch
+
+    loader = torch.utils.data.DataLoader(
+        [seconds], batch_size=None, collate_fn=time.sleep, generator=torch.Generator()
+    )
+    next(iter(loader))
+
+
 class ScriptControl:
     """Reads the orders of one rank. Without a folder there are none."""
 
@@ -74,7 +84,7 @@ class ScriptControl:
         if fault.attempt != self._attempt:
             return None
         if fault.kind == "stall":
-            time.sleep(fault.seconds)
+            _wait_in_loader(fault.seconds)
         if fault.kind == "slow":
             self._slow = fault
             self._slow_left = fault.steps
