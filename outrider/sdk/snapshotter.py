@@ -239,7 +239,10 @@ class Snapshotter:
             # that the snapshot may need.
             return label
         try:
-            return copier.copy(cause, seconds=_COPY_SECONDS)
+            # Another thread may be copying the same step, and a large state takes seconds.
+            return copier.copy(
+                cause, seconds=_COPY_SECONDS, queue_seconds=copier.patience_seconds()
+            )
         except StateChangingError:
             label = copier.request_copy(cause, seconds=_COPY_SECONDS)
             if label is None:
