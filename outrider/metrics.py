@@ -292,6 +292,10 @@ _JOBS: Final = (
                 "Gradient norm of the last step, mean of local ranks; may be NaN."
             ),
             "outrider_job_learning_rate": "Learning rate of the last step.",
+            "outrider_job_reference_loss": "Loss of the job's reference run at the last step.",
+            "outrider_job_unchanged_updates": (
+                "Updates since a parameter of a local rank was seen to change."
+            ),
             "outrider_job_tokens_per_second": (
                 "Tokens of the last step divided by its time, sum of local ranks."
             ),

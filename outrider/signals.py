@@ -311,6 +311,9 @@ class StepPayload(Payload):
         skipped: steps that the loss scaler left out; 0 if it left out none.
         scale: loss scale.
         total: number of steps that the job will make.
+        unchanged: updates since a trained parameter of the rank was seen to change.
+        stage: a number that the ranks with the same work share.
+        reference_loss: of the run that the job names as its reference, near this step.
     """
 
     step_s: Number | None = None
@@ -325,6 +328,9 @@ class StepPayload(Payload):
     skipped: Number | None = None
     scale: Number | None = None
     total: Number | None = None
+    unchanged: int | None = None
+    stage: int | None = None
+    reference_loss: _Positive | None = None
 
 
 class GpuPayload(Payload):

@@ -109,6 +109,11 @@ RECORDING: Final[tuple[tuple[str, str], ...]] = (
         "quantile by (site, job) (0.5, outrider_job_gradient_norm)",
     ),
     ("job:outrider_job_learning_rate:max", "max by (site, job) (outrider_job_learning_rate)"),
+    ("job:outrider_job_reference_loss:avg", "avg by (site, job) (outrider_job_reference_loss)"),
+    (
+        "job:outrider_job_unchanged_updates:min",
+        "min by (site, job) (outrider_job_unchanged_updates)",
+    ),
 )
 
 #: Evaluated every SLOW_INTERVAL: each reads a series of every GPU, port, collector or node.

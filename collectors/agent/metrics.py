@@ -49,6 +49,7 @@ _MEANS = {
     "outrider_job_loss": "loss",
     "outrider_job_gradient_norm": "grad_norm",
     "outrider_job_learning_rate": "lr",
+    "outrider_job_reference_loss": "reference_loss",
 }
 CONTENT_TYPE = "text/plain; version=0.0.4; charset=utf-8"
 _NOT_FINITE = {"nan": "NaN", "inf": "+Inf", "-inf": "-Inf"}
@@ -485,6 +486,8 @@ def _step_readings(ranks: list[_Rank]) -> Iterator[_Reading]:
         # One rank's NaN makes the mean NaN, which is a valid sample for Prometheus.
         if values := _values(ranks, key):
             yield metric, {}, sum(values) / len(values)
+    if counts := _values(ranks, "unchanged"):
+        yield "outrider_job_unchanged_updates", {}, min(counts)
     rates = [
         rank.data["tokens"] / rank.data["step_s"]
         for rank in ranks

@@ -148,6 +148,12 @@ def _step_data(trainer: TrainerCell, now: float) -> SignalData:
     for name in FIGURES:
         if (value := getattr(trainer, name)) is not None:
             data[name] = value
+    if trainer.unchanged is not None:
+        data["unchanged"] = trainer.unchanged
+    if trainer.stage is not None and ("compute_s" in data or "wait_s" in data):
+        data["stage"] = trainer.stage
+    if trainer.reference_loss is not None and "loss" in data:
+        data["reference_loss"] = trainer.reference_loss
     return data
 
 

@@ -1,7 +1,8 @@
 """State that an engine needs after a restart of its witness.
 
 Silence has no signal: without this, a node that died, or a job that stopped, around the restart
-would never have been there. Nothing else is kept; evidence comes again.
+would never have been there. Nor does any signal repeat how low a loss or how fast a job once was.
+Nothing else is kept; evidence comes again.
 """
 
 import msgspec
@@ -32,8 +33,41 @@ class KnownJob(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     stop: StopKind | None = None
 
 
+class KnownLoss(msgspec.Struct, frozen=True, kw_only=True):
+    """The course of a job's loss; see `detectors.core.loss_course`.
+
+    Attributes:
+        first, best: levels of the loss.
+        higher: by how much the newest levels in a row were above the best one.
+        spans: number of a span of steps -> sum and count of its losses.
+        checks: judgements in a row at which the trend was flat.
+    """
+
+    launch: str
+    first: float
+    best: float
+    best_step: int
+    higher: tuple[float, ...]
+    higher_since: int
+    spans: dict[int, tuple[float, int]]
+    checks: int
+    has_norm: bool
+
+
+class KnownPace(msgspec.Struct, frozen=True, kw_only=True):
+    """Levels of a job's step time in seconds; see `detectors.core.job_pace`."""
+
+    launch: str
+    ranks: int
+    best: float
+    before: float | None
+    levels: tuple[float, ...]
+
+
 class EngineMemory(msgspec.Struct, frozen=True, kw_only=True):
     """All that an engine keeps over a restart."""
 
     nodes: dict[str, KnownNode] = {}
     jobs: dict[str, KnownJob] = {}
+    losses: dict[str, KnownLoss] = {}
+    paces: dict[str, KnownPace] = {}

@@ -8,6 +8,7 @@ from collections import deque
 from statistics import median
 from typing import Final, NamedTuple
 
+from detectors.core.engine_memory import KnownPace
 from detectors.core.window import Median
 from outrider.config.detection import ReadingLimits
 
@@ -27,10 +28,14 @@ BLOCK_STEPS_MAX: Final = 1024
 
 
 class Slowness(NamedTuple):
-    """A finding. `code`: its reason; `is_urgent`: it pages; `lacks_data`: the loaders cause it."""
+    """A finding. `code`: its reason; `is_urgent`: it pages; `lacks_data`: the loaders cause it.
+
+    `ratio`: how many times as long as before a step takes.
+    """
 
     text: str
     code: str
+    ratio: float
     is_urgent: bool = True
     lacks_data: bool = False
 
@@ -73,8 +78,25 @@ class JobPace:
         is_new = usual_data < limits.data_wait_ratio * usual
         if is_new and data_seconds - usual_data >= (seconds - usual) / 2:
             text += f": the ranks wait {data_seconds:.2f} s of each for data"
-            return Slowness(text, "all_starved", lacks_data=True)
-        return Slowness(text, "slow_series")
+            return Slowness(text, "all_starved", seconds / usual, lacks_data=True)
+        return Slowness(text, "slow_series", seconds / usual)
+
+    def memory(self, launch: str, ranks: int) -> KnownPace | None:
+        """Return what a restarted witness needs; None: there is no level yet."""
+        if not self._levels:
+            return None
+        levels = tuple(self._levels)
+        return KnownPace(
+            launch=launch, ranks=ranks, best=self._best, before=self._before, levels=levels
+        )
+
+    def recall(self, known: KnownPace) -> None:
+        """Continue from what `memory` returned."""
+        self._best = known.best
+        self._before = known.before
+        self._levels.extend(known.levels)
+        if len(self._levels) >= LEVELS:
+            self._judge_levels(list(self._levels))
 
     def _add_to_level(self, seconds: float) -> None:
         block = self._block
@@ -101,9 +123,9 @@ class JobPace:
         had_decayed = self._lasting is not None and self._lasting.is_urgent
         if min(newest) >= (math.sqrt(DECAY_RATIO) if had_decayed else DECAY_RATIO) * self._best:
             text = f"a step takes {newest[-1]:.2f} s, and once took {self._best:.2f} s"
-            self._lasting = Slowness(text, "decayed")
+            self._lasting = Slowness(text, "decayed", newest[-1] / self._best)
         elif self._before is not None:
             text = f"a step takes {newest[-1]:.2f} s, and took {self._before:.2f} s before"
-            self._lasting = Slowness(text, "slower", is_urgent=False)
+            self._lasting = Slowness(text, "slower", newest[-1] / self._before, is_urgent=False)
         else:
             self._lasting = None

@@ -1,15 +1,19 @@
 """The course of a loss over a whole run: whether it still falls, and whether it has stayed higher.
 
-Both use windows that grow with the run, in constant memory. Steps are those of the run, so that a
+A job that names a reference run is also compared with that.
+
+All use windows that grow with the run, in constant memory. Steps are those of the run, so that a
 job that resumes continues its course.
 """
 
 import math
 from collections import deque
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from statistics import median
 from typing import Final
+
+from detectors.core.engine_memory import KnownLoss
 
 #: The trend is judged this many times while the number of steps doubles, from `TREND_STEPS` on.
 SPANS_PER_DOUBLING: Final = 4
@@ -35,6 +39,9 @@ LASTING_RISE, LASTING_BLOCKS = 0.08, 6
 RISE_CHANGES, RISE_OF_FIRST = 1.5, 0.01
 #: A rise is healing if no more than this share of its recent height is left.
 HEALING_SHARE: Final = 0.75
+#: A loss is far from its reference run if it is higher by this share, for `FAR_BLOCKS` levels and
+#: while the number of steps doubles: in the beginning a small delay is a large difference.
+REFERENCE_RISE: Final = 0.25
 
 
 class Trend:
@@ -47,7 +54,7 @@ class Trend:
         self._span_end = 0.0
         self._sum = 0.0
         self._count = 0
-        self._checks = 0
+        self.checks = 0
         #: In words, while the loss is stagnant; else empty.
         self.stagnation = ""
 
@@ -67,13 +74,25 @@ class Trend:
         self._count += 1
         return is_due
 
+    def all_spans(self) -> dict[int, tuple[float, int]]:
+        """Return the spans, with the one that has not ended."""
+        return self._spans | {self._span: (self._sum, self._count)}
+
+    def recall(self, known: KnownLoss) -> None:
+        """Continue from the memory of a witness."""
+        self._spans = dict(known.spans)
+        self._span = max(known.spans, default=0)
+        self._span_end = 2 ** ((self._span + 1) / SPANS_PER_DOUBLING)
+        self._sum, self._count = self._spans.pop(self._span, (0.0, 0))
+        self.checks = known.checks
+
     def _judge(self, step: int) -> None:
         early, late = self._mean(3, EARLY_REPORTS), self._mean(1, LATE_REPORTS)
         # A loss that rises is another fault, and one that is not positive has no scale.
         is_flat = early > 0 and abs(1 - late / early) < FALL_MIN
-        self._checks = self._checks + 1 if is_flat else 0
+        self.checks = self.checks + 1 if is_flat else 0
         self.stagnation = ""
-        if self._checks >= STAGNANT_CHECKS:
+        if self.checks >= STAGNANT_CHECKS:
             self.stagnation = (
                 f"the loss has stopped falling: {early:.4g} in steps {step // 8} to {step // 4}, "
                 f"{late:.4g} since step {step // 2}"
@@ -98,11 +117,11 @@ class BestLevel:
 
     def __init__(self) -> None:
         self._losses: list[float] = []
-        self._first: float | None = None
+        self.first: float | None = None
         self.best = _Block(-1, math.inf)
         #: By how much the newest levels in a row are higher, and since which step they are.
-        self._higher: deque[float] = deque(maxlen=LASTING_BLOCKS)
-        self._higher_since = 0
+        self.higher: deque[float] = deque(maxlen=LASTING_BLOCKS)
+        self.higher_since = 0
         #: In words, from when the loss has diverged until it is back; else empty.
         self.divergence = ""
 
@@ -113,31 +132,102 @@ class BestLevel:
             return False
         level = median(self._losses)
         self._losses.clear()
-        self._first = level if self._first is None else self._first
+        self.first = level if self.first is None else self.first
         rise, best = level - self.best.level, self.best.level
         if rise < 0:
             self.best = _Block(step, level)
         is_higher = (
             best > 0
-            and rise > max(LASTING_RISE * best, RISE_OF_FIRST * self._first)
+            and rise > max(LASTING_RISE * best, RISE_OF_FIRST * self.first)
             and rise > RISE_CHANGES * median(changes or (0.0,))
         )
         if not is_higher:
-            self._higher.clear()
+            self.higher.clear()
             self.divergence = ""
             return True
-        if not self._higher:
-            self._higher_since = step
-        self._higher.append(rise)
-        rises = list(self._higher)
+        if not self.higher:
+            self.higher_since = step
+        self.higher.append(rise)
+        rises = list(self.higher)
         is_far = len(rises) >= FAR_BLOCKS and min(rises[-FAR_BLOCKS:]) > FAR_RISE * best
-        lasts = len(rises) >= LASTING_BLOCKS and step - self._higher_since >= self.best.step
+        lasts = len(rises) >= LASTING_BLOCKS and step - self.higher_since >= self.best.step
         if self.divergence or ((is_far or lasts) and not is_healing(rises)):
             self.divergence = (
                 f"the loss is {level:.4g}, and has been above its best level of {best:.4g} "
-                f"(step {self.best.step}) since step {self._higher_since}"
+                f"(step {self.best.step}) since step {self.higher_since}"
             )
         return True
+
+
+class ReferenceGap:
+    """Notices that a loss stays far above that of a reference run at the same steps."""
+
+    def __init__(self) -> None:
+        self._shares: list[float] = []
+        #: By what share the newest levels in a row are far higher, and since which step they are.
+        self._higher: deque[float] = deque(maxlen=FAR_BLOCKS)
+        self._higher_since = 0
+        #: In words, from when the loss is far from its reference until it is near again.
+        self.distance = ""
+
+    def add(self, step: int, loss: float, reference: float) -> bool:
+        """Add a loss and that of the reference; return whether they were judged."""
+        self._shares.append(loss / reference - 1)
+        if len(self._shares) < BLOCK_REPORTS:
+            return False
+        share = median(self._shares)
+        self._shares.clear()
+        if share < (REFERENCE_RISE / 2 if self.distance else REFERENCE_RISE):
+            self._higher.clear()
+            self.distance = ""
+            return True
+        if not self._higher:
+            self._higher_since = step
+        self._higher.append(share)
+        lasts = len(self._higher) == FAR_BLOCKS and step >= 2 * self._higher_since
+        if lasts and not is_healing(self._higher):
+            self.distance = (
+                f"the loss is {share:.0%} above that of its reference run, and has been far above "
+                f"it since step {self._higher_since}"
+            )
+        return True
+
+
+@dataclass(slots=True)
+class Course:
+    """What is known of a job's run, over all of its attempts."""
+
+    trend: Trend = field(default_factory=Trend)
+    level: BestLevel = field(default_factory=BestLevel)
+    reference: ReferenceGap = field(default_factory=ReferenceGap)
+    #: Whether it has reported a gradient norm above 0: without clipping, some trainers never do.
+    has_norm: bool = False
+
+    def memory(self, launch: str) -> KnownLoss | None:
+        """Return what a restarted witness needs; None: there is no level yet."""
+        level = self.level
+        if level.first is None:
+            return None
+        return KnownLoss(
+            launch=launch,
+            first=level.first,
+            best=level.best.level,
+            best_step=level.best.step,
+            higher=tuple(level.higher),
+            higher_since=level.higher_since,
+            spans=self.trend.all_spans(),
+            checks=self.trend.checks,
+            has_norm=self.has_norm,
+        )
+
+    def recall(self, known: KnownLoss) -> None:
+        """Continue from what `memory` returned."""
+        self.trend.recall(known)
+        self.level.first = known.first
+        self.level.best = _Block(known.best_step, known.best)
+        self.level.higher.extend(known.higher)
+        self.level.higher_since = known.higher_since
+        self.has_norm = known.has_norm
 
 
 def is_healing(rises: Sequence[float]) -> bool:

@@ -1,27 +1,23 @@
 """Report the steps of a script that does not call `attach`; `outrider run` turns this on.
 
 A step ends when the optimizer has run. The next one begins when a batch has arrived from a
-`DataLoader`, or at once where the script has none. A rank's own work is the forward pass of its
-DistributedDataParallel model, which waits for no other rank. The loss is the one that the trainers
-of transformers and Lightning log. Nothing is saved, no number generator is touched, and nothing
-waits for a GPU.
+`DataLoader`, or at once where the script has none. The loss is the one that the trainers of
+transformers and Lightning log. Nothing is saved, no number generator is touched, and nothing waits
+for a GPU.
 """
 
 import functools
-import math
 import os
 import sys
-import time
 import weakref
-from collections import Counter, deque
+from collections import Counter
 from collections.abc import Callable, Mapping
 from typing import Any, Final
 
 from outrider.sdk import attaching, graph_captures
-from outrider.sdk.device import CopyDevice, Mark, device_of
 from outrider.sdk.log import warn_once
+from outrider.sdk.optimizers import AttachedOptimizer
 from outrider.sdk.run import Run
-from outrider.snapshots.errors import SnapshotError
 
 #: Module, class and method that get the logged figures as their first argument.
 _LOGGERS: Final = (
@@ -32,8 +28,6 @@ _LOGGERS: Final = (
 _LOSS_NAMES: Final = ("loss", "train_loss", "train/loss", "train_loss_step")
 #: After so many runs of another optimizer, the script has left its first one for good.
 _OTHER_STEPS_MAX: Final = 16
-#: Forward passes on a GPU whose times are not read yet.
-_PASSES_MAX: Final = 1024
 
 
 class AutomaticSteps:
@@ -48,12 +42,12 @@ class AutomaticSteps:
         self._first: weakref.ref[Any] | None = None
         #: Runs of each other optimizer since the first one ran.
         self._others: Counter[int] = Counter()
+        self._optimizers: weakref.WeakKeyDictionary[Any, None] = weakref.WeakKeyDictionary()
         self._run: Run | None = None
         self._begun = False
         #: Batches since the last step, and those of the two steps before.
         self._batches = 0
         self._batches_before = (0, 0)
-        self._forward = _ForwardTimer()
         self._is_off = False
 
     def install(self) -> None:
@@ -101,23 +95,23 @@ class AutomaticSteps:
 
     def _start(self, optimizer: Any) -> None:
         """Attach, after the first step: the process group and all frameworks are there now."""
-        from torch._dynamo.utils import counters
-        from torch.nn.parallel import DistributedDataParallel
-
         self._on_first_step()
         if attaching.runs:
             self._is_off = True
             return
         trained = [one for group in optimizer.param_groups for one in group["params"]]
         self._run = attaching.watch(trained)
+        self._run.changes.trained = self._trained
         attaching.before_attach.append(self._stop)
         for module, owner, name in _LOGGERS:
             self._call_after(getattr(sys.modules.get(module), owner, None), name, self._logged)
-        if not counters.get("stats"):  # compiled code would be compiled again
-            self._call_after(DistributedDataParallel, "_pre_forward", self._forward.begin)
-            self._call_after(DistributedDataParallel, "_post_forward", self._forward.end)
+
+    def _trained(self) -> list[Any]:
+        groups = (group for optimizer in self._optimizers for group in optimizer.param_groups)
+        return [one for group in groups for one in group["params"]]
 
     def _after_optimizer(self, optimizer: Any, *_: Any) -> None:
+        self._optimizers[optimizer] = None
         if self._first is None:
             self._start(optimizer)
         if self._run is None or not self._counts(optimizer):
@@ -125,7 +119,7 @@ class AutomaticSteps:
         if graph_captures.is_active():
             raise RuntimeError("the optimizer is replayed from a graph: mark steps with run.step()")
         self._begin(self._run)
-        self._run.report(compute_s=self._forward.pop_seconds())
+        self._run.changes.optimizer_runs(may_skip=AttachedOptimizer(optimizer).may_skip())
         self._run.step().__exit__(None, None, None)
         self._begun = False
         if not self._batches:
@@ -174,54 +168,3 @@ class AutomaticSteps:
         if self._run is not None and is_read and isinstance(figures, Mapping):
             loss = next((figures[name] for name in _LOSS_NAMES if name in figures), None)
             self._run.report(loss=None if loss is None else float(loss))
-
-
-class _ForwardTimer:
-    """Measures forward passes of data-parallel models: by the clock, on a device by marks."""
-
-    def __init__(self) -> None:
-        self._began: Any = None
-        self._passes: deque[tuple[Any, Any]] = deque(maxlen=_PASSES_MAX)
-        self._count = 0
-        self._devices: dict[Any, CopyDevice | None] = {}
-
-    def begin(self, model: Any, *_: Any) -> None:
-        self._began = self._mark(model)
-
-    def end(self, model: Any, *_: Any) -> None:
-        if self._began is not None and (ended := self._mark(model)) is not None:
-            self._passes.append((self._began, ended))
-            self._count += 1
-
-    def pop_seconds(self) -> float | None:
-        """Return the time of this step's passes, from the newest ones that have ended."""
-        times = []
-        while self._passes:
-            began, ended = self._passes[0]
-            if isinstance(ended, float):
-                times.append(ended - began)
-            elif ended.has_passed() and math.isfinite(seconds := ended.seconds_since(began)):
-                times.append(seconds)
-            else:
-                break
-            self._passes.popleft()
-        count = self._count
-        self._count = 0
-        return count * sum(times) / len(times) if times else None
-
-    def _mark(self, model: Any) -> Mark | float | None:
-        """Return the time, or a mark on the device; None for a pass that is not compared."""
-        torch = sys.modules["torch"]
-        # Ranks of different groups, as in a pipeline, have different work.
-        is_whole = model.process_group.size() == torch.distributed.get_world_size()
-        if not (is_whole and torch.is_grad_enabled()) or graph_captures.is_active():
-            return None
-        if model.device_type == "cpu":
-            return time.monotonic()
-        if model.device not in self._devices:
-            try:
-                self._devices[model.device] = device_of([model])
-            except SnapshotError:  # the host's times would say nothing about it
-                self._devices[model.device] = None
-        device = self._devices[model.device]
-        return None if device is None else device.mark()

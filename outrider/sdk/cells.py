@@ -57,6 +57,9 @@ class TrainerCell:
         open: the step in flight; -1: none.
         step: the last finished step; -1: none.
         motion: odd while the optimizer, or what follows it in the step, may change the state.
+        unchanged: updates since a trained parameter of this rank was seen to change.
+        stage: a number that the ranks with the same work share.
+        reference_loss: of the run that the job names as its reference, near this step.
     """
 
     open: int = -1
@@ -75,6 +78,9 @@ class TrainerCell:
     data_s: float | None = None
     compute_s: float | None = None
     wait_s: float | None = None
+    unchanged: int | None = None
+    stage: int | None = None
+    reference_loss: float | None = None
 
 
 @dataclass(slots=True, kw_only=True)

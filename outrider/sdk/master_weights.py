@@ -90,6 +90,9 @@ class _WithMasters(AttachedOptimizer):
         """Compute the derived parameters from the masters. May be collective."""
         raise NotImplementedError
 
+    def may_skip(self) -> bool:
+        return self._scaler() is not None
+
     def before_change(self, call: Callable[[], None]) -> Callable[[], None]:
         plain = getattr(self.outer, self._first_call)
         calls = [call]

@@ -63,6 +63,13 @@ class AttachedOptimizer:
         """Return where the values of derived parameters lie in the trained tensors."""
         return []
 
+    def may_skip(self) -> bool:
+        """Return whether a loss scaler may leave the step that begins without effect.
+
+        torch's scaler calls a fused optimizer also after an overflow, and sets `found_inf` on it.
+        """
+        return hasattr(self.inner, "found_inf")
+
     def why_not_saved(self, parameters: Collection[int]) -> str:
         """Return why its state cannot be saved; empty: it can.
 

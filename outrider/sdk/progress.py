@@ -161,6 +161,14 @@ class Progress:
         """Add figures of the step in flight, in the order of `cells.FIGURES`."""
         self._figures, self._nans = merge_figures(self._figures, self._nans, values)
 
+    def has_reported(self, name: str) -> bool:
+        """Return whether the step in flight has a number for one of `cells.FIGURES`."""
+        return not math.isnan(self._figures[cells.FIGURES.index(name)])
+
+    def observe(self, unchanged: int | None, stage: int, reference_loss: float) -> None:
+        """Show what the SDK has observed itself with the next finished step."""
+        self._shown.observe(unchanged, stage, reference_loss)
+
     def has_diverged(self) -> bool:
         """Return whether the step in flight has reported a loss or a norm that is not finite."""
         figures = self._figures

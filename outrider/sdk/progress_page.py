@@ -12,7 +12,8 @@ is being written):
 
 Times are CLOCK_MONOTONIC nanoseconds. A step that does not exist is -1. A figure that was not
 reported is NaN; one that was reported as NaN has its bit set in the trainer's word `nans` (bit i:
-figure i). Older writers left that word 0, older readers skip it.
+figure i). Older writers left that word 0, older readers skip it. The same holds for what the SDK
+observes itself, after the figures: there 0 is "not known", and a count is stored plus one.
 
 A page belongs to one attempt, and each attempt gets a new inode: a frozen process of an older
 attempt may still have the old one mapped, and may write. No reader or writer waits for another.
@@ -47,12 +48,13 @@ RANKS_MAX: Final = (PAGE_BYTES - RANKS_AT) * 8
 _HEADER = struct.Struct("<8sIIIi")
 _SEQ = struct.Struct("<Q")
 # open step, its begin, motion | finished step, begin, end, progress, phase began, phase, nans
-# | 7 figures
-_TRAINER = struct.Struct("<qqQ qqqQqII 7d")
+# | 7 figures | unchanged, stage, reference loss
+_TRAINER = struct.Struct("<qqQ qqqQqII 7d IId")
 _SIDE = struct.Struct("<qQ IIii qq Q IIIi q 128s")
 _COMMAND = struct.Struct("<QIIqQqII128s")
 _MOTION_AT: Final = TRAINER_AT + 8 + 16
 _NO_FIGURES: Final = (math.nan,) * 7
+_NOT_OBSERVED: Final = (0, 0, 0.0)
 #: Attempts to read a cell that is being written.
 _READ_ATTEMPTS: Final = 200
 _NUMBERS: Final = 1 << 64
@@ -112,6 +114,11 @@ class Writer:
         self.phase = 0
         self.figures: tuple[float, ...] = _NO_FIGURES
         self.nans = 0
+        self._observed: tuple[int, int, float] = _NOT_OBSERVED
+
+    def observe(self, unchanged: int | None, stage: int, reference_loss: float) -> None:
+        """Set what the next write shows beside the figures; see `cells.TrainerCell`."""
+        self._observed = (0 if unchanged is None else unchanged + 1, stage, reference_loss)
 
     def move_to(self, memory: mmap.mmap) -> None:
         """Continue on another page, which shows at once what the old one showed.
@@ -180,6 +187,7 @@ class Writer:
             self.phase,
             self.nans,
             *self.figures,
+            *self._observed,
         )
         self._seq += 2
         _SEQ.pack_into(memory, TRAINER_AT, self._seq)
@@ -283,7 +291,8 @@ def read_still_cells(page: bytes) -> tuple[cells.TrainerCell | None, cells.SideC
 def _trainer_cell(raw: tuple[Any, ...] | None) -> cells.TrainerCell | None:
     if raw is None or raw[8] >= len(cells.PHASE_CODES):
         return None
-    open_step, open_ns, motion, step, begin, end, progress, phase_ns, phase, nans, *floats = raw
+    open_step, open_ns, motion, step, begin, end, progress, phase_ns, phase, nans = raw[:10]
+    *floats, unchanged, stage, reference_loss = raw[10:]
     figures = {
         name: None if math.isnan(value) and not nans >> index & 1 else value
         for index, (name, value) in enumerate(zip(cells.FIGURES, floats, strict=True))
@@ -298,6 +307,9 @@ def _trainer_cell(raw: tuple[Any, ...] | None) -> cells.TrainerCell | None:
         progress=progress,
         phase_ns=phase_ns,
         phase=cells.PHASE_CODES[phase],
+        unchanged=unchanged - 1 if unchanged else None,
+        stage=stage or None,
+        reference_loss=reference_loss if 0 < reference_loss < math.inf else None,
         **figures,
     )
 
@@ -375,6 +387,7 @@ def _pack_trainer(memory: bytearray | mmap.mmap, cell: cells.TrainerCell) -> Non
         cells.PHASE_CODES.index(cell.phase),
         0,
         *_NO_FIGURES,
+        *_NOT_OBSERVED,
     )
 
 

@@ -10,7 +10,7 @@ import math
 import os
 import sys
 import time
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from types import TracebackType
 from typing import Any, Final
 
@@ -24,11 +24,15 @@ from outrider.sdk.failures import SigtermListener, describe_failure
 from outrider.sdk.interrupts import DeferredInterrupt
 from outrider.sdk.log import NO_SNAPSHOTS, info, warn_once
 from outrider.sdk.loop_state import LoopState, StepCount
+from outrider.sdk.optimizers import has_hooks
+from outrider.sdk.own_work import OwnWork
+from outrider.sdk.parameter_changes import ParameterChanges
 from outrider.sdk.periodic import PeriodicSnapshots
 from outrider.sdk.progress import Boundary, Progress
 from outrider.sdk.randomness import RandomGenerators, SeedSource
 from outrider.sdk.rank_states import RankStates, proof_of
 from outrider.sdk.recorder import Recorder
+from outrider.sdk.reference_run import ReferenceRun
 from outrider.sdk.restoring import on_all_ranks
 from outrider.sdk.resume_check import LossCheck, probe_output
 from outrider.sdk.resuming import Resumer
@@ -62,6 +66,7 @@ class Run:
         plan: the job's options.
         copier, writer: copies of the state in memory, and on disk.
         loop: the small state around each step; for the integrations of frameworks.
+        changes: whether the trained parameters change.
         restored_from: `memory`, `partner`, `disk` or `archive`; empty: nothing was restored.
     """
 
@@ -163,7 +168,6 @@ class Run:
         self._last_saved = -1
         self._ran_to_end = False
         self._has_trained = False
-        self._hooks: list[Callable[[], None]] = []
         self._optimizer_ran = False
         self._scaler_updates = 0
         self._diverged = False
@@ -178,13 +182,21 @@ class Run:
         self._held: dict[str, str] = {}
         self._proof = proof_of({})
         self._drawn: dict[str, str] = {}
+        optimizers = list(state.optimizers.values())
         if not_saved:
             self.copier.stop(not_saved)
-        else:
-            self._hooks = [
-                optimizer.before_change(self._before_optimizer)
-                for optimizer in state.optimizers.values()
-            ]
+            if not all(has_hooks(one.outer) and one.outer is one.inner for one in optimizers):
+                optimizers = []
+        hook = self._note_update if not_saved else self._before_optimizer
+        self._hooks = [one.before_change(hook) for one in optimizers]
+        self.changes = ParameterChanges(
+            lambda: (tensor for one in optimizers for tensor in one.trained()), self._device
+        )
+        self._work = OwnWork(self._device)
+        self._has_stepped = False
+        # One of the two has the loss, also in a pipeline.
+        is_outer = identity.slot in (0, identity.world - 1)
+        self._reference = ReferenceRun(identity.reference if is_outer else "")
         self._progress.set_phase("init", time.monotonic_ns())
         if self._random.reseeds:
             self._random.seed_all(0)
@@ -342,7 +354,8 @@ class Run:
             lr: learning rate; default: the optimizer's.
             tokens: processed by this rank.
             data_s: seconds this rank waited for data; default: the time in a `DataLoader`.
-            compute_s: seconds of this rank's own work.
+            compute_s: seconds of this rank's own work; default: the forward pass of DDP, FSDP2 or
+                a stage of torch's pipelines.
             wait_s: seconds this rank waited for others.
         """
         self._progress.report((loss, grad_norm, lr, tokens, data_s, compute_s, wait_s))
@@ -478,6 +491,8 @@ class Run:
         for remove in self._hooks:
             remove()
         self.loop.close()
+        self.changes.close()
+        self._work.stop()
         if self._replica_check is not None:
             self._replica_check.end()
         if self._step_copier is not None:
@@ -597,6 +612,7 @@ class Run:
                 if self._step_copier is not None:
                     self._step_copier.before_optimizer()
                 self._mark_moving()
+            self._observe(step)
             figures, nans = progress.pop_figures(self._state.learning_rate)
             ended = None
             if not self.copier.not_saved:
@@ -620,6 +636,21 @@ class Run:
         except Exception as error:  # monitoring must not stop the training
             progress.finished = step
             warn_once("end", f"error in monitoring of steps, training goes on: {error!r}")
+
+    def _observe(self, step: int) -> None:
+        """Add to a step's figures what the SDK finds out itself."""
+        progress = self._progress
+        work = self._work
+        if not self._has_stepped:
+            self._has_stepped = True
+            work.start(self._state.models.values(), self.changes.trained)
+        if (seconds := work.pop_seconds()) is not None:
+            if progress.has_reported("compute_s") or progress.has_reported("wait_s"):
+                work.stop()  # the script's own measure cannot be compared with another
+            else:
+                self.report(compute_s=seconds)
+        self.changes.step_ended(self._state.scaler_updates())
+        progress.observe(self.changes.unchanged, work.stage, self._reference.loss_at(step))
 
     def _save_if_due(self, step: int) -> None:
         if self._state.outdated:
@@ -730,7 +761,12 @@ class Run:
             self._replays = True
             return
         self._optimizer_ran = True
+        self._note_update()
         self._moving()
+
+    def _note_update(self) -> None:
+        may_skip = any(one.may_skip() for one in self._state.optimizers.values())
+        self.changes.optimizer_runs(may_skip=may_skip)
 
     def _moving(self) -> None:
         """Mark that the state changes from now on, after the copy of the last step is made."""

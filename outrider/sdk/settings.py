@@ -32,6 +32,7 @@ class RankIdentity:
         archive: fsspec URL to which periodic snapshots are copied; empty: none.
         run: which `attach` of this process it is, from 1.
         copies: path of the copy area that the launcher keeps; empty: none.
+        reference: path of the loss history of a run to compare with; empty: none.
     """
 
     job: str = "job"
@@ -48,6 +49,7 @@ class RankIdentity:
     archive: str = ""
     run: int = 1
     copies: str = ""
+    reference: str = ""
 
     @classmethod
     def from_environment(cls, environment: Mapping[str, str] | None = None) -> "RankIdentity":
@@ -73,6 +75,7 @@ class RankIdentity:
             root=Path(root) if root else None,
             archive=table.get("OUTRIDER_ARCHIVE", ""),
             copies=table.get(COPIES_VARIABLE, ""),
+            reference=table.get("OUTRIDER_REFERENCE", ""),
         )
 
     @classmethod

@@ -19,6 +19,7 @@ from outrider.snapshots.layout import (
     job_folder,
     step_folders,
 )
+from outrider.snapshots.loss_spikes import before_spikes
 from outrider.snapshots.restore import usable_sets
 from outrider.snapshots.soundness import mark_unsound
 
@@ -31,7 +32,7 @@ _FENCE: Final = re.compile(rb'"fence":(\d+),"format":')
 
 
 def prune(root: Path, job: str, fence: int, *, keep: int, step: int | None = None) -> None:
-    """Remove all snapshots but the newest sound ones and what is newer.
+    """Remove all snapshots but the newest sound ones, what is newer, and those before a spike.
 
     Args:
         root: folder of all snapshots.
@@ -57,12 +58,13 @@ def prune(root: Path, job: str, fence: int, *, keep: int, step: int | None = Non
     if len(sound) < keep:
         return
     uploading = next((at for at, folder in folders if (folder / ARCHIVING).exists()), None)
+    held = before_spikes([one for one in folders if one[0] in sound])
     for at, folder in folders:
-        if at < sound[keep - 1] and at != uploading:
+        if at < sound[keep - 1] and at != uploading and at not in held:
             (folder / MANIFEST).unlink(missing_ok=True)
             shutil.rmtree(folder, ignore_errors=True)
     for at, folder in step_folders(job_folder(root, job) / RANK_STATES):
-        if at < sound[keep - 1]:
+        if at < sound[keep - 1] and at not in held:
             shutil.rmtree(folder, ignore_errors=True)
 
 

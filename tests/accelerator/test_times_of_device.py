@@ -182,6 +182,21 @@ def test_automatic_steps_time_the_forward_pass_without_a_wait() -> None:
     assert causes(waits) == {}
 
 
+def test_frozen_parameters_are_found_without_a_wait_for_the_device() -> None:
+    script = Script()
+    run = outrider.attach(model=script.model, optimizer=script.optimizer)
+    script.steps(run, 2)
+    script.optimizer.param_groups[0]["lr"] = 0.0
+    counts = []
+    for _ in range(18):
+        with control.Hold(), control.counting_waits() as waits:
+            script.steps(run, 1)
+        assert causes(waits) == {}
+        torch.accelerator.synchronize()
+        counts.append(shown(run, run.finished).unchanged)
+    assert counts[0] == 0 and counts[-1] == 8
+
+
 def test_automatic_steps_end_with_one_line_when_the_optimizer_is_captured() -> None:
     lines = log_lines()
     script = Script()

@@ -4,9 +4,11 @@ import math
 import random
 from collections.abc import Callable
 
+import msgspec
 from core_cluster import small_fleet
 
 from detectors.core.engine import Engine
+from detectors.core.engine_memory import EngineMemory
 from outrider.config.policy import Policy
 from outrider.incidents import Vote
 from outrider.signals import Signal
@@ -79,3 +81,49 @@ def test_a_spike_that_stays_ends_only_when_the_loss_is_back() -> None:
     votes = run.train(500, lambda _: 4.8)
     assert votes == [("job.loss_spike", "watch"), ("job.loss_spike", "page")]
     assert run.train(20, lambda _: 3.0) == [("job.loss_spike", "clear")]
+
+
+def test_a_frozen_stage_is_no_fault_while_another_one_learns() -> None:
+    engine = Run().engine
+
+    def pages(first: int, unchanged: list[int]) -> bool:
+        for step in range(first, first + 3):
+            for rank, count in enumerate(unchanged):
+                data = {"unchanged": count}
+                signal = Signal(t=step, kind="step", job="j1", rank=rank, value=step, data=data)
+                engine.observe(signal, step)
+        return any(one.verdict == "faulty" for one in engine.suspicions.by_key.values())
+
+    assert not pages(100, [96, 96, 96, 0])
+    assert pages(103, [100, 100, 100, 8])
+
+
+def restarted(engine: Engine) -> Engine:
+    """Return a new engine with the memory of this one, as it is read from a file."""
+    memory = msgspec.msgpack.decode(msgspec.msgpack.encode(engine.memory()), type=EngineMemory)
+    new = Engine(small_fleet(), Policy(), "w1", ("w1",))
+    new.recall(memory, 0.0)
+    return new
+
+
+def test_the_best_level_and_the_trend_survive_a_restart_of_the_witness() -> None:
+    run = Run()
+    run.train(300, lambda _: 3.0)
+    run.engine = restarted(run.engine)
+    assert run.train(60, lambda _: 4.5) == [("job.loss_spike", "page")]
+    run = Run()
+    assert run.train(2_000, lambda _: 3.0, every=10) == []
+    run.engine = restarted(run.engine)
+    assert run.train(100, lambda _: 3.0, every=10) == [("job.loss_stagnant", "watch")]
+
+
+def test_a_loss_far_above_its_reference_is_shown_and_pages_once_it_is_flat_too() -> None:
+    run = Run()
+    assert run.train(100, lambda _: 3.0, reference_loss=2.9) == []
+    assert run.train(80, lambda _: 3.0, reference_loss=2.0) == []
+    assert run.train(60, lambda _: 3.0, reference_loss=2.0) == [("job.loss_stagnant", "watch")]
+    assert run.train(8, lambda _: 3.0, reference_loss=2.9) == [("job.loss_stagnant", "clear")]
+    votes = run.train(2_000, lambda _: 3.0, every=10, reference_loss=2.0)
+    assert votes == [("job.loss_stagnant", "watch"), ("job.loss_stagnant", "page")]
+    votes = run.train(100, lambda _: 3.0, every=10, reference_loss=3.0)
+    assert votes == [("job.loss_stagnant", "watch")]

@@ -134,3 +134,40 @@ def test_uneven_batches_blame_no_rank() -> None:
     for _ in range(300):
         found = job.run(1, lambda _: {"step_s": 2.0, "compute_s": rng.uniform(0.5, 1.0)})
         assert all(response == "watch" for *_, response in found)
+
+
+def reasons(job: Job) -> str:
+    found = job.engine.suspicions.by_key.values()
+    return " | ".join(one.reason for one in found if one.verdict == "faulty")
+
+
+def test_ranks_that_report_their_stage_are_compared_within_it() -> None:
+    def times(slow: int | None) -> Callable[[int], dict]:
+        return lambda rank: {
+            "step_s": 1.0,
+            "stage": 1 + rank // 2,
+            "compute_s": (0.5 if rank >= 6 else 0.25) * (1.5 if rank == slow else 1.0),
+        }
+
+    job = Job(gpus=2)
+    assert job.run(20, times(None)) == {("job.straggler", None, "watch")}
+    assert "the layout is uneven: the stage of rank 6" in reasons(job)
+    assert ("job.straggler", 2, "page") in job.run(12, times(2))
+    assert "the likely cause is its GPU; that costs about 24 GPU-hours a day" in reasons(job)
+
+
+@pytest.mark.parametrize(("work", "cause"), [(0.5, "a link"), (1.0, "more work, or all GPUs")])
+def test_a_slow_job_is_told_its_likely_cause_and_its_cost(work: float, cause: str) -> None:
+    job = Job()
+    job.run(30, lambda _: {"step_s": 1.0, "compute_s": 0.5})
+    assert job.run(30, lambda _: {"step_s": 2.0, "compute_s": work}) == SLOW
+    assert f"the likely cause is {cause}" in reasons(job) and "48 GPU-hours" in reasons(job)
+
+
+def test_the_best_pace_survives_a_restart_of_the_witness() -> None:
+    before = Job()
+    before.run(200, lambda _: {"step_s": 1.0})
+    job = Job()
+    job.step = before.step
+    job.engine.recall(before.engine.memory(), 0.0)
+    assert job.run(200, lambda _: {"step_s": 1.4}) == SLOW

@@ -108,6 +108,8 @@ def agent_page(node: str, now: Callable[[], float]) -> MetricsPage:
             "grad_norm": 1.0,
             "lr": 0.1,
             "tokens": 8.0,
+            "unchanged": 0,
+            "reference_loss": 2.9,
         }
         tell("step", step, **figures)
         for state in ("begin", "staged", "committed", "failed", "restored"):

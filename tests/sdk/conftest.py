@@ -9,9 +9,11 @@ from outrider.sdk import log
 
 NEED_TORCH = [
     "test_ordinary_loops.py",
+    "test_parameter_changes.py",
     "test_randomness.py",
     "test_runs_and_lost_steps.py",
     "test_resume.py",
+    "test_snapshots_before_spikes.py",
     "test_sdk_run.py",
     "test_step_copies.py",
     "test_what_can_be_saved.py",

@@ -91,8 +91,11 @@ _NUMBERS: Final = (
 _TRAINING: Final = (
     Chart(
         "Loss",
-        "Mean over the ranks that report it.",
-        {"{{job}}": f"job:outrider_job_loss:avg{{{_JOB}}}"},
+        "Mean over the ranks that report it, and the reference run if the job names one.",
+        {
+            "{{job}}": f"job:outrider_job_loss:avg{{{_JOB}}}",
+            "reference run": f"job:outrider_job_reference_loss:avg{{{_JOB}}}",
+        },
         minimum=None,
     ),
     Chart(
@@ -120,6 +123,23 @@ _OPTIMIZER: Final = (
         "Learning rate",
         "As the trainer reports it.",
         {"learning rate": f"job:outrider_job_learning_rate:max{{{_JOB}}}"},
+    ),
+)
+_FINDINGS: Final = (
+    Chart(
+        "Updates without a change",
+        "Updates since any parameter was seen to change. At eight, the job is paged as stagnant.",
+        {"updates": f"job:outrider_job_unchanged_updates:min{{{_JOB}}}"},
+    ),
+    Chart(
+        "Findings about the training",
+        "Open incidents about loss and pace. `watch` is only shown: a trend alone, a spike that "
+        "is healing, an uneven layout.",
+        {
+            "{{fault}} {{response}}": "max by (fault, response) (outrider_job_incident_open"
+            f'{{{_JOB},fault=~"job.(loss_.*|straggler|dataloader_stall)"}})'
+        },
+        stacked=True,
     ),
 )
 _TIME: Final = (
@@ -169,6 +189,7 @@ def board() -> Board:
     dashboard.row("Training")
     dashboard.charts(8, 8, *_TRAINING)
     dashboard.charts(12, 8, *_OPTIMIZER)
+    dashboard.charts(12, 6, *_FINDINGS)
     dashboard.add(
         open_incidents("Incidents of this job", ',job=~"$job"', "outrider_job_incident_open"), 24, 6
     )
@@ -187,7 +208,7 @@ def _ranks(dashboard: Board) -> None:
     middle = f"scalar(max(job:outrider_job_step_seconds:p50{{{_COMPUTE}}}))"
     about = (
         "Nodes with the longest compute time, relative to the job's median. All ranks wait for the "
-        "slowest, so their step times are equal: the trainer must report `compute_s`."
+        "slowest, so their step times are equal. The stages of a pipeline differ by design."
     )
     slower = Column("Value #A", "times the median", steps=((None, GREEN), (1.1, AMBER), (1.3, RED)))
     queries = (f"topk(15, {slow} / {middle})", f"topk(15, {slow})")

@@ -12,7 +12,8 @@ from dataclasses import dataclass, field
 
 from msgspec import UNSET
 
-from detectors.core.loss_course import BLOCK_REPORTS, BestLevel, Trend, is_healing
+from detectors.core.engine_memory import EngineMemory
+from detectors.core.loss_course import BLOCK_REPORTS, Course, is_healing
 from detectors.core.rules.base import RuleContext
 from detectors.core.state import JobState
 from outrider.incidents import VoteDetails, confirmation
@@ -56,6 +57,8 @@ FLAT_SHARE, FLAT_SPREAD = 0.02, 2e-4
 #: Reports in a row with a gradient norm of 0 after which nothing is learnt; one batch may have no
 #: gradient. `resume.py` judges a learning rate of 0.
 ZERO_REPORTS = 15
+#: Updates without a change of any parameter after which nothing is learnt.
+UNCHANGED_UPDATES = 8
 #: Fewer ranks that agree are no majority against one.
 REPLICAS_MIN = 4
 #: Steps in which all replicas agreed before one that differs is a fault.
@@ -64,19 +67,12 @@ AGREED_STEPS = 8
 SPOILED_MAX = 64
 
 #: Reasons for `job.loss_stagnant`; a later one says more.
-_STAGNANT = ("", "trend", "flat", "equal", "idle")
+_STAGNANT = ("", "trend", "reference", "flat", "trend_and_reference", "equal", "idle", "frozen")
+_OF_COURSE = ("trend", "reference", "trend_and_reference")
+#: Stands for the attempt of a series that a restarted witness has from its memory.
+_RECALLED = "(recalled)"
 #: Loss and gradient norm of one rank in one step.
 _Figures = tuple[float, float | None]
-
-
-@dataclass(slots=True)
-class _Course:
-    """What is known of a job's run, over all of its attempts."""
-
-    trend: Trend = field(default_factory=Trend)
-    level: BestLevel = field(default_factory=BestLevel)
-    #: Whether it has reported a gradient norm above 0: without clipping, some trainers never do.
-    has_norm: bool = False
 
 
 @dataclass(slots=True)
@@ -86,8 +82,9 @@ class _Series:
     incarnation: str
     #: The newest losses, as many as make a flat one.
     recent: deque[float]
-    course: _Course
+    course: Course
     first_step: int = -1
+    reference_step: int = -1
     step: int = -1
     #: Losses reported, and the rank that reported the last one.
     reported: int = 0
@@ -106,6 +103,9 @@ class _Series:
     bad_norms: dict[int | None, int] = field(default_factory=dict)
     #: Reports in a row with a gradient norm of 0.
     idle: int = 0
+    #: Ranks by what they last reported of their parameters.
+    changing: set[int | None] = field(default_factory=set)
+    frozen: set[int | None] = field(default_factory=set)
     above: int = 0
     #: By how much the newest losses of a spike are too high, and whether it has paged.
     rises: deque[float] = field(default_factory=lambda: deque(maxlen=WINDOW))
@@ -146,6 +146,22 @@ class LossRule:
         """
         return job in self._series
 
+    def remember(self, memory: EngineMemory) -> None:
+        """Add the course of each job that runs."""
+        for name, series in self._series.items():
+            state = self.cluster.jobs.get(name)
+            if state and not state.over and (known := series.course.memory(state.launch)):
+                memory.losses[name] = known
+
+    def recall(self, memory: EngineMemory) -> None:
+        """Let the jobs that are still the same submission continue their course."""
+        for name, known in memory.losses.items():
+            state = self.cluster.jobs.get(name)
+            if state is not None and state.launch == known.launch:
+                # As of an attempt before: the next step shows whether the run goes on.
+                self._series[name] = series = _Series(_RECALLED, deque(), Course())
+                series.course.recall(known)
+
     def start_over(self, state: JobState, now: float) -> None:
         """Forget the losses of a job whose steps count from 0 again: they are of another run."""
         self._series.pop(state.name, None)
@@ -162,10 +178,12 @@ class LossRule:
             recent = deque[float](maxlen=self.policy.loss_flat_reports)
             # A job that goes back before its best level is another run, or repeats this one.
             resumes = series and isinstance(step, NUMBER) and step > series.course.level.best.step
-            course = series.course if series and resumes else _Course()
+            course = series.course if series and resumes else Course()
             series = self._series[state.name] = _Series(state.incarnation, recent, course)
         if not isinstance(step, NUMBER):
             return
+        if payload.unchanged is not None:
+            self._parameters(state, series, signal.rank, payload, now)
         has_loss = payload.loss is not UNSET
         loss = as_figure(payload.loss)
         norm = as_figure(payload.grad_norm)
@@ -188,6 +206,11 @@ class LossRule:
             known_norm = norm if norm is not None and math.isfinite(norm) else None
             self._finite_beside(state, series, int(step), signal.rank, now)
             self._replica(state, series, int(step), signal.rank, (loss, known_norm), now)
+        # Only a few ranks report it, so not with the first report of each step.
+        if payload.reference_loss and loss and finite and step > series.reference_step:
+            series.reference_step = int(step)
+            if series.course.reference.add(int(step), loss, payload.reference_loss):
+                self._trend(state, series, now)
         if step <= series.step:
             return
         if series.first_step < 0:
@@ -356,6 +379,26 @@ class LossRule:
             series.calm = middle + self.policy.loss_spike_ratio / 2 * abs(middle)
             self._flat(state, series, now)
 
+    def _parameters(
+        self, state: JobState, series: _Series, rank: int | None, payload: StepPayload, now: float
+    ) -> None:
+        """Judge parameters that change on no rank; one stage of a pipeline may be frozen."""
+        if (payload.unchanged or 0) < UNCHANGED_UPDATES:
+            series.changing.add(rank)
+            if series.frozen:
+                series.frozen.discard(rank)
+                self._not_stagnant(state, series, "frozen", "the parameters change again", now)
+            return
+        series.changing.discard(rank)
+        # At a rank's second report, a witness that has just started has heard the others too.
+        if rank in series.frozen and not series.changing and series.nan is None:
+            text = (
+                f"no parameter has changed in {payload.unchanged} updates{_why_frozen(payload)}: "
+                "direct evidence that nothing is learnt"
+            )
+            self._stagnant(state, series, "frozen", text, "unchanged", "page", now)
+        series.frozen.add(rank)
+
     def _norm(self, state: JobState, series: _Series, norm: float, now: float) -> None:
         """Judge a gradient norm of 0: direct evidence that nothing is learned."""
         if norm:
@@ -366,15 +409,29 @@ class LossRule:
         elif series.course.has_norm:
             series.idle += 1
             if series.idle == ZERO_REPORTS:
-                text = f"the gradient norm has been 0 in {series.idle} reports: nothing is learnt"
+                text = (
+                    f"the gradient norm has been 0 in {series.idle} reports: direct evidence that "
+                    "nothing is learnt"
+                )
                 self._stagnant(state, series, "idle", text, "zero_norm", "page", now)
 
     def _trend(self, state: JobState, series: _Series, now: float) -> None:
-        if text := series.course.trend.stagnation:
-            text += "; that is a trend alone, which a run that has converged has too"
-            self._stagnant(state, series, "trend", text, "trend", "watch", now)
+        """Judge the trend and the distance to a reference run; only both together page."""
+        trend, far = series.course.trend.stagnation, series.course.reference.distance
+        if trend and far:
+            why, text = "trend_and_reference", f"{trend}; {far}"
+        elif far:
+            why, text = "reference", f"{far}; that is a comparison alone, without a flat trend"
+        elif trend:
+            why = "trend"
+            text = f"{trend}; that is a trend alone, which a run that has converged has too"
         else:
-            self._not_stagnant(state, series, "trend", "the loss changes again", now)
+            if series.stagnant in _OF_COURSE:
+                self._not_stagnant(state, series, series.stagnant, "the loss changes again", now)
+            return
+        if series.stagnant in _OF_COURSE and series.stagnant != why:
+            series.stagnant = ""
+        self._stagnant(state, series, why, text, why, "page" if trend and far else "watch", now)
 
     def _level(self, state: JobState, series: _Series, now: float) -> None:
         """Judge a loss by its best level; a spike that is under way has its own report."""
@@ -593,6 +650,16 @@ def _is_skipped(series: _Series, payload: StepPayload) -> bool:
     if payload.skipped is not None:
         return bool(payload.skipped)
     return fell and payload.loss is UNSET
+
+
+def _why_frozen(payload: StepPayload) -> str:
+    """Return what a step's figures say of parameters that do not change, as a clause."""
+    norm = as_figure(payload.grad_norm)
+    if as_figure(payload.lr) == 0:
+        return ", and the learning rate is 0"
+    if norm is not None and not math.isfinite(norm):
+        return ", and the gradients overflow, so that a loss scaler skips them"
+    return ", and the gradient norm is 0" if norm == 0 else ""
 
 
 def _is_filtered(

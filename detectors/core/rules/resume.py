@@ -308,7 +308,8 @@ class ResumeRule:
         if not known and history.restored is None:
             return  # a rate that is printed in few decimals reads 0 from the beginning
         text = (
-            f"the learning rate has been exactly 0 for {ZERO_RATE_STEPS} steps: nothing is learnt"
+            f"the learning rate has been exactly 0 for {ZERO_RATE_STEPS} steps: direct evidence "
+            "that nothing is learnt"
         )
         resumed = history.restored is not None or state.attempt > 1
         fault = "job.resume_mismatch" if resumed else "job.loss_stagnant"

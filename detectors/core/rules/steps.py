@@ -7,6 +7,7 @@ from collections.abc import Mapping
 
 from msgspec import UNSET
 
+from detectors.core.engine_memory import EngineMemory
 from detectors.core.rules.base import Handler, Rule, RuleContext
 from detectors.core.rules.loss import LossRule
 from detectors.core.rules.resume import ResumeRule
@@ -41,6 +42,7 @@ class StepRules(Rule):
             payload.loss is not UNSET
             or payload.grad_norm is not UNSET
             or payload.lr is not UNSET
+            or payload.unchanged is not None
             or self.loss.knows(state.name)
         ):
             self.loss.step(state, signal, payload, now)
@@ -64,6 +66,14 @@ class StepRules(Rule):
         state = self.cluster.jobs.get(signal.job or "")
         if state is not None and state.ended and not state.planned:
             self.resume.finished(state.name)
+
+    def remember(self, memory: EngineMemory) -> None:
+        self.loss.remember(memory)
+        self.pace.remember(memory)
+
+    def recall(self, memory: EngineMemory, now: float) -> None:
+        self.loss.recall(memory)
+        self.pace.recall(memory)
 
     def job_submitted_again(self, state: JobState, now: float) -> None:
         self._retract_earlier_attempts(state, now)

@@ -2,20 +2,23 @@
 
 A slow rank computes long and waits little; an affected one computes as usual and waits. Ranks are
 compared with those that do the same work: the members of their group `dp`, if the job names its
-groups. One slow step is never evidence (healthy runs have steps of 3.4 times the median). Where
-other ranks are slow each time, the data is uneven, and more steps are needed to blame one.
+groups, or else those that report the same `stage`. One slow step is never evidence (healthy runs
+have steps of 3.4 times the median). Where other ranks are slow each time, the data is uneven, and
+more steps are needed to blame one.
 """
 
 import math
 from collections import deque
-from collections.abc import Collection, Hashable, Iterator, Sequence
+from collections.abc import Collection, Hashable, Iterator, Mapping
 from dataclasses import dataclass, field
 from statistics import median, median_low
 from typing import Generic, NamedTuple, TypeVar
 
-from detectors.core.job_pace import JobPace
+from detectors.core.engine_memory import EngineMemory
+from detectors.core.job_pace import BASE_STEPS, JobPace, Slowness
 from detectors.core.rules.base import RuleContext
 from detectors.core.state import JobState
+from detectors.core.window import Median
 from outrider.config.detection import ReadingLimits
 from outrider.incidents import VoteDetails, confirmation
 from outrider.signals import NUMBER, Signal, StepPayload, Subject
@@ -114,7 +117,11 @@ class _Pace:
     compute: dict[int, float] = field(default_factory=dict)
     wait: dict[int, float] = field(default_factory=dict)
     data: dict[int, float] = field(default_factory=dict)
+    stage: dict[int, int] = field(default_factory=dict)
     seconds: float = 0.0
+    #: Mean own work of the ranks in the first steps, and in the newest ones.
+    first_work: Median = field(default_factory=lambda: Median(BASE_STEPS))
+    last_work: Median = field(default_factory=lambda: Median(WINDOW))
     ranks: Persistence[int] = field(default_factory=Persistence)
     nodes: Persistence[str] = field(default_factory=Persistence)
     stages: Persistence[int] = field(default_factory=Persistence)
@@ -143,6 +150,21 @@ class StragglerRule:
         self.thresholds = context.suspicions.thresholds
         self.policy = context.policy
         self._paces: dict[str, _Pace] = {}
+
+    def remember(self, memory: EngineMemory) -> None:
+        """Add the levels of each job that runs."""
+        for name, pace in self._paces.items():
+            state = self.cluster.jobs.get(name)
+            if state and not state.over and (known := pace.whole.memory(*pace.work)):
+                memory.paces[name] = known
+
+    def recall(self, memory: EngineMemory) -> None:
+        """Compare the jobs that still do the same work with their earlier levels."""
+        for name, known in memory.paces.items():
+            state = self.cluster.jobs.get(name)
+            if state is not None and (state.launch, state.size) == (known.launch, known.ranks):
+                pace = self._paces.get(name) or self._begin_attempt(state, None)
+                pace.whole.recall(known)
 
     def start_over(self, state: JobState) -> None:
         """Forget the pace of a job whose steps count from 0 again; its suspicions end as usual."""
@@ -176,6 +198,8 @@ class StragglerRule:
             return slow
         if (value := payload.compute_s) is not None:
             pace.compute[rank] = value
+        if payload.stage is not None:
+            pace.stage[rank] = payload.stage
         if (value := payload.wait_s) is not None:
             pace.wait[rank] = value
         if (value := payload.data_s) is not None:
@@ -229,11 +253,11 @@ class StragglerRule:
         own = pace.compute
         if len(own) < 3:
             own = {rank: max(pace.seconds - value, 0.0) for rank, value in pace.wait.items()}
-        stages: Sequence[Collection[int]] = state.groups.get("dp") or (own,)
+        stages = _stages(state, pace, own)
         usual: dict[int, float] = {}
         #: Slow rank -> the time of its equals.
         slow: dict[int, float] = {}
-        for number, members in enumerate(stages):
+        for number, members in stages.items():
             if times := [own[rank] for rank in members if rank in own]:
                 usual[number] = middle = median_low(times)
                 if max(times) > (least := _least_slow(middle, self.policy)):
@@ -247,7 +271,9 @@ class StragglerRule:
         findings = (
             self._blame(state, pace, own, slow) if pace.ranks.found or pace.nodes.found else []
         )
-        return findings + self._judge_stages(state, pace, usual) if len(usual) > 1 else findings
+        if len(usual) > 1:
+            findings += self._judge_stages(state, pace, stages, usual)
+        return findings
 
     def _blame(
         self, state: JobState, pace: _Pace, own: dict[int, float], slow: dict[int, float]
@@ -274,6 +300,11 @@ class StragglerRule:
         for node, ranks in sorted(by_node.items()):
             if len(ranks) != 1:
                 text = f"ranks of {node} are slow in {pace.nodes.count(node)} of {WINDOW} steps"
+                text += "; the likely cause is the node"
+                if lost := [
+                    own[rank] - slow[rank] for rank in state.node_ranks[node] if rank in slow
+                ]:
+                    text += _cost(state, max(lost), pace.seconds)
                 subject = Subject(job=state.name, node=node)
                 findings.append(_Finding("job.straggler", subject, text, "node", "node"))
                 continue
@@ -281,15 +312,21 @@ class StragglerRule:
             text = f"rank {rank} on {node} is slow in {pace.ranks.count(rank)} of {WINDOW} steps"
             if slow.get(rank):
                 text += f", its own work takes {own[rank] / slow[rank]:.2f} times its equals'"
-                text += _cost(state, own[rank] - slow[rank], pace.seconds)
             has_gpu = len(state.node_ranks[node]) > 1 and state.slots[rank][1] >= 0
+            text += f"; the likely cause is its {'GPU' if has_gpu else 'node'}"
+            if slow.get(rank):
+                text += _cost(state, own[rank] - slow[rank], pace.seconds)
             subject = self.cluster.rank_subject(state, rank)
             culprit = "gpu" if has_gpu else "node"
             findings.append(_Finding("job.straggler", subject, text, "persistent", culprit))
         return findings
 
     def _judge_stages(
-        self, state: JobState, pace: _Pace, usual: dict[int, float]
+        self,
+        state: JobState,
+        pace: _Pace,
+        stages: Mapping[int, Collection[int]],
+        usual: dict[int, float],
     ) -> list[_Finding]:
         """Return the finding about stages whose ranks all work longer than the others."""
         middle = median_low(usual.values())
@@ -298,9 +335,11 @@ class StragglerRule:
         if not pace.stages.found:
             return []
         stage = max(sorted(pace.stages.found), key=lambda one: usual.get(one, 0.0))
-        longest = usual.get(stage, middle)
+        if stage not in usual:  # none of its ranks was seen in this step
+            return [one for one in pace.of_ranks if one.code == "uneven_stage"]
+        longest = usual[stage]
         text = (
-            f"the layout is uneven: the stage of rank {min(state.groups['dp'][stage])} works "
+            f"the layout is uneven: the stage of rank {min(stages[stage])} works "
             f"{longest:.2f} s in a step, the median stage {middle:.2f} s"
         ) + _cost(state, longest - middle, pace.seconds)
         subject = Subject(job=state.name)
@@ -308,9 +347,10 @@ class StragglerRule:
 
     def _judge_loaders(self, state: JobState, pace: _Pace) -> list[_Finding]:
         """Return a finding for each of the few ranks that wait for their data."""
+        usual = median(pace.data.values())
         least = max(
             self.policy.data_wait_ratio * pace.seconds or math.inf,
-            DATA_TIMES * max(median(pace.data.values()), 1e-6),
+            DATA_TIMES * max(usual, 1e-6),
         )
         starved = {rank for rank, seconds in pace.data.items() if seconds >= least}
         if 0 not in starved:
@@ -324,7 +364,8 @@ class StragglerRule:
                 "job.dataloader_stall",
                 self.cluster.rank_subject(state, rank),
                 f"rank {rank} on {state.slots[rank][0]} waits for its data in "
-                f"{pace.starved.count(rank)} of {WINDOW} steps",
+                f"{pace.starved.count(rank)} of {WINDOW} steps"
+                + _cost(state, pace.data.get(rank, usual) - usual, pace.seconds),
                 "starved",
                 "data",
             )
@@ -340,18 +381,24 @@ class StragglerRule:
     def _judge_whole(self, state: JobState, pace: _Pace, others: list[_Finding]) -> list[_Finding]:
         """Return the finding about a slow job, unless its ranks explain that."""
         found = pace.whole.add(pace.seconds, median(pace.data.values()) if pace.data else 0.0)
+        if pace.compute:
+            work = sum(pace.compute.values()) / len(pace.compute)
+            pace.last_work.add(work)
+            if found is None and len(pace.first_work) < BASE_STEPS:
+                pace.first_work.add(work)
         if found is None or any(one.response == "page" for one in others):
             return []
         subject = Subject(job=state.name)
         response = self.thresholds.slow_steps_response if found.is_urgent else "watch"
+        cost = _cost(state, found.ratio - 1, found.ratio)
         if found.lacks_data:
-            return [
-                _Finding("job.dataloader_stall", subject, found.text, found.code, "data", response)
-            ]
+            text = found.text + cost
+            return [_Finding("job.dataloader_stall", subject, text, found.code, "data", response)]
         slowest = {min(step) for step in pace.ranks.steps if step}
         if found.code == "slow_series" and len(slowest) > 2:
             return []  # the ranks take turns: some batches are larger
-        return [_Finding("job.straggler", subject, found.text, found.code, "none", response)]
+        text = found.text + _likely_cause(pace, found) + cost
+        return [_Finding("job.straggler", subject, text, found.code, "none", response)]
 
     def _vote(self, state: JobState, pace: _Pace, findings: list[_Finding], now: float) -> None:
         """Suspect what was found, and retract the rest."""
@@ -380,6 +427,28 @@ class StragglerRule:
             )
 
 
+def _stages(state: JobState, pace: _Pace, ranks: Collection[int]) -> Mapping[int, Collection[int]]:
+    """Return the ranks that do the same work, by a number of their stage."""
+    if groups := state.groups.get("dp"):
+        return dict(enumerate(groups))
+    if not pace.stage:
+        return {0: ranks}
+    stages: dict[int, list[int]] = {}
+    for rank in ranks:
+        stages.setdefault(pace.stage.get(rank, 0), []).append(rank)
+    return stages
+
+
+def _likely_cause(pace: _Pace, found: Slowness) -> str:
+    """Return in words where a slow job loses its time, if its ranks report their own work."""
+    before, now = pace.first_work.value, pace.last_work.value
+    if not before or not now:
+        return ""
+    if now / before - 1 >= (found.ratio - 1) / 2:
+        return "; the ranks' own work has grown too: the likely cause is more work, or all GPUs"
+    return "; the ranks' own work has not grown: the likely cause is a link, or work on the host"
+
+
 def _least_slow(usual: float, limits: ReadingLimits) -> float:
     """Return the time of own work above which a rank is slow."""
     return max(limits.straggler_ratio * usual, usual + limits.straggler_seconds_min)
@@ -387,6 +456,6 @@ def _least_slow(usual: float, limits: ReadingLimits) -> float:
 
 def _cost(state: JobState, lost: float, seconds: float) -> str:
     """Return in words what it costs if all ranks wait `lost` in each step of `seconds`."""
-    if not seconds:
+    if not seconds or lost <= 0:
         return ""
     return f"; that costs about {min(lost / seconds, 1.0) * 24 * state.size:.0f} GPU-hours a day"

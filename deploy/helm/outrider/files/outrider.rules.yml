@@ -52,6 +52,10 @@ groups:
         expr: "quantile by (site, job) (0.5, outrider_job_gradient_norm)"
       - record: "job:outrider_job_learning_rate:max"
         expr: "max by (site, job) (outrider_job_learning_rate)"
+      - record: "job:outrider_job_reference_loss:avg"
+        expr: "avg by (site, job) (outrider_job_reference_loss)"
+      - record: "job:outrider_job_unchanged_updates:min"
+        expr: "min by (site, job) (outrider_job_unchanged_updates)"
   - name: "outrider-recording-fleet"
     interval: "1m"
     rules:

@@ -1,0 +1,193 @@
+"""Read loss histories as people keep them. Standard library only: the SDK reads them too.
+
+The forms are `trainer_state.json` of transformers, tables as Weights & Biases, TensorBoard and
+Lightning export them, and TensorBoard's event files.
+"""
+
+import csv
+import io
+import json
+import re
+from collections.abc import Collection, Iterator
+from typing import Final, NamedTuple
+
+from outrider.errors import InputError
+from outrider.parsers import tensorboard_events
+from outrider.user_text import encoding_of
+
+HISTORY_BYTES_MAX: Final = 256 << 20
+#: Names as `_plain` writes them; an earlier one is preferred. W&B's `Step` counts calls of `log`.
+_STEPS: Final = ("train global step", "trainer global step", "global step", "step", "iteration")
+_LOSSES: Final = (
+    "train loss",
+    "train loss step",
+    "loss train",
+    "training loss",
+    "lm loss",
+    "loss metrics global avg loss",
+    "loss",
+)
+_NORMS: Final = ("train grad norm", "grad norm", "gradient norm")
+_RATES: Final = ("train learning rate", "learning rate", "train lr", "lr")
+_NOT_TRAINING: Final = re.compile(r"\b(?:eval\w*|val|valid\w*|test|dev|scale|vs)\b")
+_TENSORBOARD_COLUMNS: Final = ["wall time", "step", "value"]
+_LOG_HISTORY: Final = re.compile(r'"log_history"\s*:\s*\[')
+_BETWEEN: Final = re.compile(r"[\s,]*")
+_HEAD_BYTES: Final = 1 << 16
+
+
+class Point(NamedTuple):
+    """The figures of one step. `line`: in the file, or the number of an event; from 1."""
+
+    step: int
+    loss: float
+    grad_norm: float | None
+    lr: float | None
+    line: int
+
+
+class _Columns(NamedTuple):
+    """Where a table has the figures of one run."""
+
+    loss: int
+    grad_norm: int | None
+    lr: int | None
+
+
+def is_history(head: bytes) -> bool:
+    """Return whether a file that begins so is a loss history."""
+    if tensorboard_events.is_events(head):
+        return True
+    text = head.decode("utf-8-sig", "replace").lstrip()
+    if text.startswith("{"):
+        return _LOG_HISTORY.search(text) is not None
+    try:
+        header, *rows = csv.reader(text.splitlines()[:2], delimiter=_delimiter(text))
+        step, runs = _read_header(header)
+        return bool(runs) and all(_number(row[step]) is not None for row in rows)
+    except (csv.Error, ValueError, IndexError):
+        return False
+
+
+def read_histories(content: bytes, file: str) -> dict[str, list[Point]]:
+    """Return the training losses of each run in a file, by its name; "" if it has none.
+
+    Raises:
+        InputError: the file is damaged, or has no training loss.
+    """
+    try:
+        if tensorboard_events.is_events(content):
+            runs = {"": _from_events(content)}
+        else:
+            text = content.decode(encoding_of(content[:_HEAD_BYTES]) or "utf-8", "replace")
+            is_json = text.lstrip().startswith("{")
+            runs = {"": list(_from_state(text, file))} if is_json else _from_table(text, file)
+    except (ValueError, csv.Error, RecursionError) as error:
+        raise InputError(f"is not a loss history: {error}", file=file) from None
+    if not any(runs.values()):
+        raise InputError("has no training loss", file=file)
+    return {name: points for name, points in runs.items() if points}
+
+
+def _from_state(text: str, file: str) -> Iterator[Point]:
+    found = _LOG_HISTORY.search(text)
+    if found is None:
+        raise ValueError("it has no list `log_history`")
+    decoder = json.JSONDecoder()
+    line, counted, at = 1, 0, found.end()
+    while (gap := _BETWEEN.match(text, at)) and not text.startswith("]", gap.end()):
+        line += text.count("\n", counted, gap.end())
+        counted = gap.end()
+        entry, at = decoder.raw_decode(text, counted)
+        if isinstance(entry, dict) and entry.get("loss") is not None:
+            keys = ("step", "loss", "grad_norm", "learning_rate")
+            yield _point(
+                ["" if entry.get(key) is None else str(entry[key]) for key in keys], file, line
+            )
+
+
+def _from_table(text: str, file: str) -> dict[str, list[Point]]:
+    text = text.lstrip()
+    rows = csv.reader(io.StringIO(text, newline=None), delimiter=_delimiter(text))
+    header = next(rows, [])
+    step, columns = _read_header(header)
+    name_at = header.index("run") if "run" in header else None
+    runs: dict[str, list[Point]] = {}
+    for row in rows:
+        row.extend([""] * (len(header) - len(row)))
+        for name, places in columns.items():
+            if row[places.loss].strip():
+                cells = ["" if at is None else row[at] for at in (step, *places)]
+                points = runs.setdefault(name if name_at is None else row[name_at], [])
+                points.append(_point(cells, file, rows.line_num))
+    return runs
+
+
+def _read_header(header: list[str]) -> tuple[int, dict[str, _Columns]]:
+    """Return the column of the step, and those of each run. W&B writes `RUN - KEY`."""
+    names = [_plain(one) for one in header]
+    if names == _TENSORBOARD_COLUMNS:
+        return 1, {"": _Columns(2, None, None)}
+    step = _first(_STEPS, names)
+    if step is None:
+        raise ValueError("its first line names no column `step`")
+    keys: dict[str, dict[str, int]] = {}
+    for at, title in enumerate(header):
+        run, _, key = title.rpartition(" - ")
+        if not key.endswith(("__MIN", "__MAX")):
+            keys.setdefault(run, {}).setdefault(_plain(key), at)
+    return names.index(step), {
+        run: _Columns(own[loss], *(own.get(_first(one, own) or "?") for one in (_NORMS, _RATES)))
+        for run, own in keys.items()
+        if (loss := _loss_among(own)) is not None
+    }
+
+
+def _from_events(content: bytes) -> list[Point]:
+    by_tag: dict[str, list[tensorboard_events.Scalar]] = {}
+    for scalar in tensorboard_events.read_scalars(content):
+        by_tag.setdefault(scalar.tag, []).append(scalar)
+    series = {_plain(tag): scalars for tag, scalars in by_tag.items()}
+    norms, rates = (
+        {one.step: one.value for one in series.get(_first(names, series) or "?", ())}
+        for names in (_NORMS, _RATES)
+    )
+    return [
+        Point(one.step, one.value, norms.get(one.step), rates.get(one.step), one.event)
+        for one in series.get(_loss_among(series) or "?", ())
+    ]
+
+
+def _loss_among(names: Collection[str]) -> str | None:
+    """Return the name of the training loss: a usual one, or the only one that may be it."""
+    losses = [one for one in names if "loss" in one.split() and not _NOT_TRAINING.search(one)]
+    return _first(_LOSSES, names) or (losses[0] if len(losses) == 1 else None)
+
+
+def _first(wanted: tuple[str, ...], names: Collection[str]) -> str | None:
+    return next((one for one in wanted if one in names), None)
+
+
+def _plain(name: str) -> str:
+    return " ".join(re.findall(r"[^\W_]+", name.lower()))
+
+
+def _delimiter(text: str) -> str:
+    return max(",;\t", key=text.partition("\n")[0].count)
+
+
+def _point(cells: list[str], file: str, line: int) -> Point:
+    """Return the point of step, loss, gradient norm and learning rate, given as text."""
+    step, loss, norm, rate = map(_number, cells)
+    if step is None or not 0 <= step < 2**53:
+        raise InputError(f"{cells[0][:40]!r} is not a step", file=file, line=line)
+    if loss is None:
+        raise InputError(f"{cells[1][:40]!r} is not a loss", file=file, line=line)
+    return Point(int(step), loss, norm, rate, line)
+
+
+def _number(text: str) -> float | None:
+    try:
+        return float(text.replace(",", "."))  # spreadsheets write the decimal mark of their country
+    except ValueError:
+        return None
