@@ -23,6 +23,8 @@ from outrider.parsers.kernel_log_prefix import (
     is_program_report,
     split_wrapped,
 )
+from outrider.parsers.loss_history import is_history
+from outrider.parsers.tensorboard_events import is_events
 from outrider.parsers.train_log import parse_line
 
 Analyzer = Callable[[Sequence[Source], Context], list[Finding]]
@@ -35,6 +37,7 @@ KINDS: Final[dict[str, str]] = {
     "dump": "detectors.inspect.dump:analyze",
     "report": "detectors.inspect.report:analyze",
     "trace": "detectors.inspect.trace:analyze",
+    "loss_history": "detectors.inspect.loss_history:analyze",
 }
 
 
@@ -101,6 +104,8 @@ def guess_kind(source: Source) -> str | None:
     head = source.head
     if head[:1] == b"\x80" and head[1:2] in b"\x02\x03\x04\x05":
         return "dump"
+    if is_history(head):
+        return "loss_history"
     text = source.head_text
     if _TRACE.search(text[:4096]):
         return "trace"
@@ -215,6 +220,8 @@ def check_readable(source: Source, kind: str | None) -> None:
         raise InputError("is an archive: unpack it and name the folder", file=source.name)
     if head[:1] == b"\x80" and kind in (None, "dump"):
         return  # a pickle
+    if is_events(head) and kind in (None, "loss_history"):
+        return
     head = re.sub(rb"\0{16,}", b"", head) or head  # a crash leaves a run of NUL bytes in a log
     strange = (
         len(head)

@@ -124,7 +124,7 @@ class Figures:
         found = [one for lines in files for one in lines.findings(odd)]
         found.sort(key=lambda one: ORDER.index(one.fault) if one.fault in ORDER else len(ORDER))
         loud = [one for one in found if one.height >= RESPONSES.index("page")]
-        return (loud or found)[:1]
+        return (loud or [one for one in found if one.state == "open"] or found)[:1]
 
 
 class StepLines:

@@ -1,0 +1,59 @@
+"""Apply the rules about steps to loss histories: `trainer_state.json`, CSV, TensorBoard events."""
+
+from collections.abc import Sequence
+from dataclasses import replace
+
+from msgspec import UNSET
+
+from detectors.inspect.context import Context
+from detectors.inspect.findings import Finding
+from detectors.inspect.sources import Source
+from detectors.inspect.train_log.figures import Figures
+from outrider.errors import InputError
+from outrider.parsers.loss_history import HISTORY_BYTES_MAX, Point, read_histories
+from outrider.parsers.train_log_rule import Record, Step
+from outrider.signals import StepPayload
+
+
+def analyze(sources: Sequence[Source], context: Context) -> list[Finding]:
+    """Return for each run the finding that explains its others.
+
+    Raises:
+        InputError: no file has a training loss.
+    """
+    found = []
+    errors = []
+    for source in sources:
+        try:
+            runs = read_histories(source.read(HISTORY_BYTES_MAX), source.name)
+        except InputError as error:
+            errors.append(error)
+            continue
+        source.is_understood = True
+        for name, points in runs.items():
+            found += _judge(name, points, source, context)
+    if len(errors) == len(sources):
+        raise errors[0]
+    for one in errors:
+        sources[0].note(f"skipped: {one}")
+    return found
+
+
+def _judge(name: str, points: list[Point], source: Source, context: Context) -> list[Finding]:
+    figures = Figures(context)
+    for point in points:
+        figures.step(_record(point), point.line, source.file)
+    prefix = f"Run {name}: " if name else ""
+    return [replace(one, explanation=prefix + one.explanation) for one in figures.findings()]
+
+
+def _record(point: Point) -> Record:
+    figures = StepPayload(
+        loss=point.loss,
+        grad_norm=UNSET if point.grad_norm is None else point.grad_norm,
+        lr=UNSET if point.lr is None else point.lr,
+    )
+    text = f"step {point.step}: loss {point.loss:.6g}"
+    if point.grad_norm is not None:
+        text += f", gradient norm {point.grad_norm:.4g}"
+    return Record(what="step", text=text, step=Step(number=point.step, figures=figures))

@@ -1,0 +1,118 @@
+"""Loss histories as people keep them pass through the rules about steps."""
+
+import json
+import math
+import random
+import struct
+from pathlib import Path
+
+import pytest
+from click.testing import CliRunner
+
+from detectors.inspect.command import inspect
+from outrider.errors import InputError
+from outrider.parsers.loss_history import read_histories
+
+#: Written by `SummaryWriter` of torch: `train/loss` 2.5 at step 300 as a simple value and 2.25 at
+#: step 301 as a tensor, and `eval/loss` 9 at step 301.
+EVENTS = bytes.fromhex(
+    "4800000000000000fe92489d094eedb490ddcbda411a0d627261696e2e4576656e743a32522e0a2c74656e736f72"
+    "626f6172642e73756d6d6172792e7772697465722e6576656e745f66696c655f777269746572f2dfe69321000000"
+    "00000000017becf609000000000000f03f10ac022a130a110a0a747261696e2f6c6f73731500002040c4f927d833"
+    "000000000000000ca7205609000000000000004010ad022a250a230a0a747261696e2f6c6f7373420808012a0400"
+    "0010404a0b0a090a077363616c6172739b2094fb200000000000000029eda95009000000000000004010ad022a12"
+    "0a100a096576616c2f6c6f73731500001041f2446e7e"
+)
+
+
+def curve(kind: str) -> list[tuple[int, float]]:
+    noise = random.Random(1)
+    shape = {
+        "healthy": lambda step: 1.7 + 30 * (step + 20) ** -0.4,
+        "stuck": lambda _: 5.0,
+        "nan": lambda step: 5 - step / 1000 if step < 2000 else math.nan,
+    }[kind]
+    return [(step, shape(step) * noise.gauss(1, 0.01)) for step in range(10, 3000, 10)]
+
+
+def trainer_state(points) -> bytes:
+    history = [{"loss": loss, "learning_rate": 1e-4, "step": step} for step, loss in points]
+    history += [{"eval_loss": 50.0, "step": 3000}, {"train_loss": 50.0, "step": 3000}]
+    return json.dumps({"global_step": 3000, "log_history": history}, indent=2).encode()
+
+
+def wandb(points) -> bytes:
+    keys = ("eval/loss", "train/loss__MIN", "train/loss", "train/loss__MAX")
+    header = ",".join(['"Step"', *(f'"calm-sea-7 - {key}"' for key in keys)])
+    rows = (f'"{step}","","0","{loss}","0"' for step, loss in points)
+    return "\n".join([header, *rows]).encode()
+
+
+def tensorboard_table(points) -> bytes:
+    rows = (f"1700000000.5,{step},{loss}" for step, loss in points)
+    return "\r\n".join(["Wall time,Step,Value", *rows]).encode()
+
+
+def spreadsheet(points) -> bytes:
+    return tensorboard_table(points).decode().replace(",", ";").replace(".", ",").encode("utf-16")
+
+
+def events(points) -> bytes:
+    content = EVENTS[: 16 + EVENTS[0]]
+    for step, loss in points:
+        event = bytes([0x10, step & 127 | 128, step >> 7]) + b"\x2a\x0d\x0a\x0b\x0a\x04loss\x15"
+        content += struct.pack("<QI", len(event) + 4, 0) + event + struct.pack("<fI", loss, 0)
+    return content
+
+
+def findings(path: Path) -> tuple[int, list[dict]]:
+    result = CliRunner().invoke(inspect, [str(path), "--json"], standalone_mode=False)
+    assert result.exception is None
+    return result.return_value, [json.loads(line) for line in result.stdout.splitlines()]
+
+
+@pytest.mark.parametrize("form", [trainer_state, wandb, tensorboard_table, spreadsheet, events])
+@pytest.mark.parametrize(
+    ("kind", "status", "expected"),
+    [
+        ("healthy", 0, []),
+        ("stuck", 0, [("job.loss_stagnant", "watch")]),
+        ("nan", 1, [("job.loss_nan", "page")]),
+    ],
+)
+def test_each_form_gets_the_same_answer(tmp_path: Path, form, kind, status, expected) -> None:
+    (tmp_path / "history").write_bytes(form(curve(kind)))
+    code, found = findings(tmp_path / "history")
+    assert (code, [(one["fault"], one["response"]) for one in found]) == (status, expected)
+
+
+def test_each_run_of_a_table_is_judged_and_named(tmp_path: Path) -> None:
+    pairs = zip(curve("healthy"), curve("nan"), strict=True)
+    rows = [f"{step},{good},{bad}" for (step, good), (_, bad) in pairs]
+    (tmp_path / "runs.csv").write_text("\n".join(["Step,a - loss,b - loss", *rows]))
+    _, (found,) = findings(tmp_path / "runs.csv")
+    assert found["explanation"].startswith("Run b: ")
+    assert found["evidence"][0] == {"line": 201, "text": "step 2000: loss nan"}
+
+
+def test_events_of_torchs_writer_are_read_also_while_the_last_one_is_being_written() -> None:
+    for content in (EVENTS, EVENTS[:-9]):
+        (points,) = read_histories(content, "f").values()
+        assert [(one.step, one.loss) for one in points] == [(300, 2.5), (301, 2.25)]
+
+
+@pytest.mark.parametrize(
+    ("content", "message"),
+    [
+        (b"step,loss\n1,2\n2,much\n", "f:3: 'much' is not a loss"),
+        (b"step,loss\n,2\n", "f:2: '' is not a step"),
+        (b"step,accuracy\n1,2\n", "f: has no training loss"),
+        (b'{"log_history": [{"loss": 1, "step": 1}, {"lo', "f: is not a loss history: Unterm"),
+        (EVENTS + b"\xff" * 40, "f: is not a loss history: event 5 is damaged"),
+    ],
+    ids=["loss", "step", "column", "json", "events"],
+)
+def test_a_bad_history_gets_one_line(content: bytes, message: str) -> None:
+    with pytest.raises(InputError) as raised:
+        read_histories(content, "f")
+    assert str(raised.value).startswith(message)
