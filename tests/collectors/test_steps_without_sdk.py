@@ -67,6 +67,7 @@ assert runs[0].finished == 4, "a late attach takes over"
 LIGHTNING = """
 import os, time
 import lightning, torch
+from outrider.sdk.attaching import runs
 from lightning.pytorch.utilities import rank_zero_only
 assert rank_zero_only.rank == int(os.environ["RANK"]), "it reads the rank when it is imported"
 
@@ -75,6 +76,8 @@ class Model(lightning.LightningModule):
         super().__init__()
         self.weight = torch.nn.Parameter(torch.ones(()))
     def training_step(self, batch):
+        for run in runs:  # or the few steps may be over before the agent has answered
+            run._side.agent_files()
         time.sleep(0.05)
         self.log("train_loss", 2.5)
         return self.weight * 1
@@ -86,10 +89,13 @@ trainer.fit(Model(), torch.utils.data.DataLoader(range(99)))
 """
 TRANSFORMERS = """
 import time, torch
+from outrider.sdk.attaching import runs
 from transformers import Trainer, TrainingArguments
 
 class Model(torch.nn.Linear):
     def forward(self, x):
+        for run in runs:
+            run._side.agent_files()
         time.sleep(0.05)
         return {"loss": super().forward(x).sum() * 0 + 2.5}
 
