@@ -105,7 +105,7 @@ class DrillNode:
         if self._holder is None:
             found = [self.pid(name) for name in self._programs if self.is_running(name)]
             for pid in found:
-                found += _children(pid)
+                found += child_pids(pid)
         else:  # Slurm's steps leave their parent
             namespace = _namespace(self._holder.pid)
             others = {int(name) for name in os.listdir("/proc") if name.isdecimal()}
@@ -161,7 +161,8 @@ def read_process_file(pid: int, name: str) -> str:
         return ""
 
 
-def _children(pid: int) -> list[int]:
+def child_pids(pid: int) -> list[int]:
+    """Return the children of a process's main thread."""
     return [int(word) for word in read_process_file(pid, f"task/{pid}/children").split()]
 
 

@@ -7,7 +7,7 @@ from pathlib import Path
 from drills.cluster.cgroups import NodeGroups
 from drills.drill.campaign.pods.node_files import write_node_files
 from drills.drill.campaign.pods.site import CONTROL_NODE, SERVICE_RANGE, PodSite
-from drills.drill.nodes import DrillNode, read_process_file
+from drills.drill.nodes import DrillNode, child_pids, read_process_file
 from drills.drill.processes import DrillError, until
 from outrider.rank_environment import RUN_DIR
 
@@ -69,8 +69,9 @@ class PodNode(DrillNode):
     def pid(self, program: str) -> int:
         if program != "agent":
             return super().pid(program)
-        for pid in set(self.pids("agent")) - set(self.pids("in-cluster")):
-            return pid
+        for parent in self.pids("in-cluster"):
+            for pid in child_pids(parent):
+                return pid
         raise DrillError(f"the agent of {self.name} does not run")
 
     def _all_pids(self) -> list[int]:
