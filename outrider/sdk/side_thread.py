@@ -541,7 +541,7 @@ class SideThread(threading.Thread):
         if command is None:
             return
         self._ack = command.number
-        self._ack_state = "done"
+        self._ack_state = "failed"  # if it raises
         match command.command:
             case "copy":
                 copied = self._snapshotter.copy("copy", command.incident)
@@ -551,10 +551,12 @@ class SideThread(threading.Thread):
                 self._ack_state = "working" if begun else "failed"
             case "drop":
                 self._copier.drop()
+                self._ack_state = "done"
             case "exit":
+                self._ack_state = "done"
                 self._exit(EXIT_ORDERED, "told", f"exit ordered by the agent: {command.incident}")
             case "none":
-                pass
+                self._ack_state = "done"
 
     # Failures of this rank.
 

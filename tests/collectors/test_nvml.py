@@ -4,6 +4,7 @@ import shutil
 from collections.abc import Iterator
 from pathlib import Path
 
+import pynvml
 import pytest
 from support.emulated_node import FakeGpus, build_library
 
@@ -69,6 +70,8 @@ def library(tmp_path_factory: pytest.TempPathFactory) -> Path:
 @pytest.fixture
 def bench(tmp_path: Path, library: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Bench]:
     monkeypatch.setenv("OUTRIDER_FAKE_NVML", str(tmp_path / "gpus"))
+    # pynvml keeps each function of the first library in which it was looked up.
+    monkeypatch.setattr(pynvml, "_nvmlGetFunctionPointer_cache", {})
     made = Bench(tmp_path, library)
     yield made
     made.collector.close()

@@ -7,6 +7,7 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pynvml
 import pytest
 from support.emulated_node import FakeGpus, build_library
 
@@ -59,6 +60,7 @@ def test_nvml_is_asked_for_the_gpu_and_its_links(tmp_path, monkeypatch, values, 
     monkeypatch.setenv("OUTRIDER_FAKE_NVML", str(tmp_path / "gpus"))
     FakeGpus(tmp_path / "gpus").set(**values)
     library = str(build_library(tmp_path))
+    monkeypatch.setattr(pynvml, "_nvmlGetFunctionPointer_cache", {})  # of another test's library
     with contextlib.closing(NvmlReader(library)) as reader:
         uuid = reader.identify(1).uuid if is_known else "GPU-other"
     assert [one.verdict for one in ask_nvml(uuid, library)] == verdicts

@@ -343,16 +343,26 @@ def test_the_training_thread_copies_a_state_too_large_to_be_copied_beside_it(job
     until(lambda: agent.hellos)
     take = one.run.copier.copy
 
-    def too_slow_beside(cause, *, seconds):
+    def too_slow_beside(cause, **waits):
         if threading.current_thread() is not threading.main_thread():
             raise StateChangingError("too fast")
-        return take(cause, seconds=seconds)
+        return take(cause, **waits)
 
     one.run.copier.copy = too_slow_beside
     number = agent.command(0, "copy")
     while (cell := agent.page(0).side()).ack != number or cell.ack_state != "done":
         one.train(1)
     assert agent.area(0).whole()[0].cause == "copy"
+
+
+def test_a_command_that_raises_is_answered_as_failed(job, agent, tmp_path):
+    one = job(rank(tmp_path, agent, world=2))
+    one.train(2)
+    until(lambda: agent.hellos)
+    one.run.copier.copy = lambda cause, **waits: 1 / 0
+    number = agent.command(0, "copy")
+    until(lambda: agent.page(0).side().ack == number)
+    assert agent.page(0).side().ack_state == "failed"
 
 
 def test_copies_the_state_at_a_stall_in_the_phase_train_only(job, agent, tmp_path):
