@@ -25,7 +25,7 @@ from detectors.inspect.kinds import (
     analyzer_of,
     check_readable,
     doubt,
-    guess_kind,
+    kind_of,
     program_report,
 )
 from detectors.inspect.mixed import OtherLines
@@ -38,7 +38,6 @@ from outrider.cli.options import config_option
 from outrider.cli.warnings import warn
 from outrider.errors import InputError, OutriderError
 from outrider.host_names import HostNames
-from outrider.parsers.reports import reader_of
 from outrider.signals import Subject
 
 #: An input that is smaller and has fewer files is read before anyone could read a progress bar.
@@ -132,7 +131,8 @@ def _inspect(
     )
     sources_read = [source for sources in groups.values() for source in sources]
     unread = unread_finding([source.unread for source in sources_read], found)
-    is_judged = bool(found or broken)
+    notes = [one for one in found if not one.height and one.data.message]
+    is_judged = bool(broken) or len(found) > len(notes)
     found += [unread] if unread else []
     status = int(any(one.height >= RESPONSES.index("page") for one in found))
     strange = [] if status else strange
@@ -162,6 +162,7 @@ def _inspect(
         raise InputError(said, file=source.name)
     if unknown:
         said = "has no line that Outrider knows, so nothing can be said about it"
+        said = "does not show whether its job ran or failed" if notes else said
         raise InputError(said, file=unknown[0].name)
     return 2 if broken or (not is_complete and not status) else status
 
@@ -367,8 +368,7 @@ def _open_by_kind(named: list[_Input], kind: str | None) -> tuple[dict[str, list
                 empty.append(source.name)  # a rank that had nothing to say
                 continue
             check_readable(source, kind)
-            # The names of a report's fields are the words of faults: it is never read as a log.
-            found = "report" if reader_of(source.head_text) else kind or guess_kind(source)
+            found = kind_of(source, kind)
             if found is None:
                 raise InputError(
                     f"is not of a known kind ({', '.join(KINDS)}): name one with --kind",

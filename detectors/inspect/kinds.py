@@ -14,8 +14,10 @@ from detectors.inspect.context import Context
 from detectors.inspect.findings import Finding
 from detectors.inspect.sources import Source
 from detectors.inspect.unknown_lines import has_failure
+from outrider.catalogue.message_book import MESSAGES
 from outrider.errors import InputError
 from outrider.parsers.host_reports import read_host_report
+from outrider.parsers.job_messages import is_machine_state
 from outrider.parsers.kernel_log import KernelLog, relevant_lines
 from outrider.parsers.kernel_log_prefix import (
     has_unknown_writer,
@@ -24,6 +26,7 @@ from outrider.parsers.kernel_log_prefix import (
     split_wrapped,
 )
 from outrider.parsers.loss_history import is_history
+from outrider.parsers.reports import reader_of
 from outrider.parsers.tensorboard_events import is_events
 from outrider.parsers.train_log import parse_line
 
@@ -99,6 +102,18 @@ _TRAIN: Final = re.compile(
 )
 
 
+def kind_of(source: Source, named: str | None) -> str | None:
+    """Return the kind of a file, given the one that the user named; None: it has no known kind.
+
+    The names of a structured file's fields are the words of faults, so it is never read as a log.
+    """
+    if reader_of(source.head_text):
+        return "report"
+    if named == "train_log" and is_history(source.head):
+        return "loss_history"
+    return named or guess_kind(source)
+
+
 def guess_kind(source: Source) -> str | None:
     """Return the kind of a file by its content; None: Outrider reads no such files."""
     head = source.head
@@ -144,7 +159,10 @@ def _has_kernel_report(text: str) -> bool:
     """Return whether a line without a prefix reports something of the machine."""
     log = KernelLog(bare=True)
     lines = relevant_lines(text.encode(), 1)
-    return any(log.feed(line) or read_host_report(line) for _, line in lines)
+    return any(
+        log.feed(line) or read_host_report(line) or is_machine_state(line, MESSAGES)
+        for _, line in lines
+    )
 
 
 #: Lines that differ in their digits alone have one form, of which the kind is remembered.
@@ -220,7 +238,7 @@ def check_readable(source: Source, kind: str | None) -> None:
         raise InputError("is an archive: unpack it and name the folder", file=source.name)
     if head[:1] == b"\x80" and kind in (None, "dump"):
         return  # a pickle
-    if is_events(head) and kind in (None, "loss_history"):
+    if is_events(head) and kind in (None, "loss_history", "train_log"):
         return
     head = re.sub(rb"\0{16,}", b"", head) or head  # a crash leaves a run of NUL bytes in a log
     strange = (

@@ -27,7 +27,8 @@ from outrider.parsers.kernel_log import (
     relevant_lines,
 )
 from outrider.parsers.kernel_log_prefix import is_unread_report, split_record, split_wrapped
-from outrider.parsers.prefixes import origin
+from outrider.parsers.mentions import without_mentions
+from outrider.parsers.prefixes import origin, visible_text
 from outrider.signals import Signal, Subject
 
 #: Machines in one pile of logs; further ones are left out, with a warning.
@@ -162,7 +163,7 @@ def _service_report(line: str, context: Context) -> Signal | None:
     """Return the signal of a line that a tool or service wrote, or None."""
     if (report := read_host_report(line)) is not None:
         return report
-    known = context.messages.find("service", line)
+    known = context.messages.find("service", without_mentions(visible_text(line)))
     signal = message_signal(known, line) if known else None
     return signal and msgspec.structs.replace(signal, node=signal.node or origin(line).node)
 
@@ -178,11 +179,10 @@ def _keep_warnings(text: str, number: int, source: Source) -> None:
 
     A training step after them shows that they were harmless.
     """
-    from outrider.parsers.nccl import is_harmless_warning
     from outrider.parsers.train_log import parse_line
 
     for at, line in enumerate(text.split("\n"), number):
-        if "NCCL WARN" in line and not is_harmless_warning(line):
+        if "NCCL WARN" in line and (record := parse_line(line)) and record.what != "harmless":
             source.unread.job.add(EvidenceLine(line=at, text=line.strip(), file=source.file))
         elif source.unread.job.count and "loss" in line and parse_line(line) is not None:
             source.unread.job = LineSample()

@@ -86,6 +86,18 @@ def unknown_of_job(source: Source, book: MessageBook) -> list[EvidenceLine]:
     return found[::-1]
 
 
+def failure_before(source: Source, number: int, book: MessageBook) -> EvidenceLine | None:
+    """Return the last unknown failure between a job's last progress and a line."""
+    earlier = (one for one in _different_lines(source) if one.line < number)
+    for line in islice(earlier, JOB_LINES_MAX):
+        record = parse_line(line.text, book=book)
+        if record is None and _says_failure(_said(line.text)):
+            return line
+        if record is not None and record.what in ("step", "progress"):
+            break
+    return None
+
+
 def unknown_of_kernel(source: Source, book: MessageBook) -> list[EvidenceLine]:
     """Return the unknown failures of parts that training needs, after the boot."""
     is_bare = not has_prefixes(source.head_text)

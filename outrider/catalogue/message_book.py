@@ -29,7 +29,7 @@ MessageRole = Literal["cause", "consequence", "progress", "end", "success", "har
 _FILES: Final[dict[Log, tuple[str, ...]]] = {
     "job": ("runs", "ascend", "rocm", "nccl", "start", "cuda", "data", "program"),
     "kernel": ("kernel",),
-    "service": ("services",),
+    "service": ("tools", "services"),
     "report": ("reports",),
 }
 #: Groups of a pattern, and places in advice, that name a part.
@@ -90,6 +90,7 @@ class Message(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=T
         before_steps: it names the cause only in a job that has made no step. Later the same words
             report a broken path, and the complaints of all ranks decide.
         is_general: it says little, so the line is quoted, and a more specific one nearby wins.
+        is_state: a tool describes its machine. Job scripts print that too, so it ends no job.
     """
 
     name: str
@@ -101,6 +102,7 @@ class Message(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=T
     role: MessageRole = "cause"
     before_steps: bool = False
     is_general: bool = False
+    is_state: bool = False
     fault: str = ""
     culprit: Culprit | None = None
     response: Response | None = None
@@ -116,6 +118,11 @@ class Message(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=T
     def headline(self) -> str:
         """The first sentence of its meaning."""
         return self.meaning.partition(". ")[0].rstrip(".")
+
+    @property
+    def vagueness(self) -> int:
+        """0: it names a cause; 1: it is a general message; 2: it only says that a rank ended."""
+        return self.is_general * (2 if self.fault == "job.rank_exit" else 1)
 
     @property
     def asks_for(self) -> Response:

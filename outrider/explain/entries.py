@@ -239,6 +239,9 @@ def runbook(entry: FaultClass, codes: CodeBook) -> str:
     witnesses = "\n".join(f"- `{kind}`: {strength}" for kind, strength in entry.witnesses.items())
     commands = "\n".join(entry.first_commands)
     xids = _xids(entry.key, codes)
+    exits = _exits(entry.key, codes)
+    is_restarted = _RESTARTED in exits and entry.response != "restart"
+    unless = ", unless a rank has ended (see below)" if is_restarted else ""
     return f"""# {entry.key}
 
 {entry.summary} Severity: {entry.severity}. Culprit: {entry.culprit}.
@@ -256,9 +259,9 @@ def runbook(entry: FaultClass, codes: CodeBook) -> str:
 The log lines and counters of an incident: `outrider incidents INCIDENT`.
 
 ## What Outrider does
-Response `{entry.response}`: {DOES[entry.response]}.
+Response `{entry.response}`: {DOES[entry.response]}{unless}.
 In mode `observe` it takes no action; in mode `advise` an operator must approve it.
-{_exits(entry.key, codes)}
+{exits}
 Repair: `{entry.repair}` ({REPAIRS[entry.repair]}).
 
 ## First commands

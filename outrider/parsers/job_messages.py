@@ -22,7 +22,7 @@ _KINDS: Final[dict[MessageRole, str]] = {
 }
 #: Reports about the machine, which the rules for machines judge.
 _OF_THE_MACHINE: Final = frozenset(
-    {"gpu_report", "host_report", "switch_report", "xid_report", "carrier_report", "diagnosis"}
+    {"gpu_report", "host_report", "switch_report", "xid_report", "carrier_report"}
 )
 #: Forms whose fields say more than that the line is a cause.
 _KEPT: Final = frozenset({"exception", "cuda_error"})
@@ -45,6 +45,9 @@ def with_entry(
     if found is None:
         return record
     entry, parts = found
+    if entry.is_state and entry.role == "cause":
+        record = make_record("diagnosis", visible_text(line), dict(parts), year)
+        return msgspec.structs.replace(record, entry=entry)
     keeps_form = record is not None and (entry.forms or entry.before_steps or record.what in _KEPT)
     if record is None or not (keeps_form and entry.role == "cause"):
         kind = "setup" if entry.before_steps else _KINDS[entry.role]
@@ -55,10 +58,19 @@ def with_entry(
 def _find(
     record: Record | None, line: str, book: MessageBook, above: Callable[[], str]
 ) -> MessageMatch | None:
+    of_machine = book.find("service", line)
+    if of_machine is not None and of_machine.message.is_state:
+        return of_machine
     if record is None:
-        return book.find("job", line, "", above) or book.find("service", line)
+        return book.find("job", line, "", above) or of_machine
     form = f"exception.{record.details.kind}" if record.what == "exception" else record.what
     return book.find("job", line, form, above)
+
+
+def is_machine_state(line: str, book: MessageBook) -> bool:
+    """Return whether a tool describes a fault of its machine in this line."""
+    found = book.find("service", without_mentions(visible_text(line)))
+    return found is not None and found.message.is_state and found.message.role == "cause"
 
 
 def error_signal(record: Record, t: float, *, node: str | None, job: str | None) -> Signal | None:

@@ -102,23 +102,12 @@ _DRIVER: Final[tuple[tuple[str, str], ...]] = (
     ("API mismatch", "driver_mismatch"),
     ("NVIDIA UNIX", "driver_load"),
 )
-#: Messages of the driver that name a fault, but not the GPU's address: literal -> fault.
-_DRIVER_DIAGNOSES: Final = (
-    ("* GSP Timeout *", "gpu.gsp_hang"),
-    ("Timeout waiting for RPC from GSP", "gpu.gsp_hang"),
-    ("GSP RM heartbeat timed out", "gpu.gsp_hang"),
-    ("failed to wait for GFW", "gpu.gsp_hang"),
-    ("GSP-CrashCat Report", "gpu.gsp_hang"),
-    ("GPU is probably locked", "gpu.driver_hang"),
-    ("Error while waiting for GPU progress", "gpu.driver_hang"),
-    ("uvm encountered global fatal error", "gpu.other"),
-)
 
 #: A line without any of these is irrelevant and is skipped by a plain search.
 LITERALS: Final[tuple[str, ...]] = tuple(
     dict.fromkeys(
         ["Xid ", "fallen off the bus", "NVRM: The NVIDIA GPU ", "NVRM: GPU at PCI:", "[78,86,82,77"]
-        + [literal for literal, _ in _DRIVER + _DRIVER_DIAGNOSES]
+        + [literal for literal, _ in _DRIVER]
         + [literal for literal, _ in RULES]
         + ["[Hardware Error]"]
         + list(HOST_TEXTS)
@@ -200,9 +189,6 @@ class KernelLog:
             signal = self._read_driver(message)
             if signal is not None:
                 return signal
-        for literal, fault in _DRIVER_DIAGNOSES:
-            if literal in message and message.startswith(("NVRM", "nvidia")):
-                return kernel_signal("diagnosis", message, data={"name": fault})
         if message.startswith("NVRM: "):
             return None
         if "[Hardware Error]" in message:

@@ -5,7 +5,6 @@ bootstrap.cc) and ibv_wc_status of libibverbs. The address in `<ip<port>>` is th
 address (management network), not that of its InfiniBand adapter.
 """
 
-import re
 from typing import Final, NamedTuple
 
 from outrider.parsers.train_log_rule import Gates, Groups, gate, rule
@@ -74,22 +73,6 @@ _COMPLETION: Final = (
     r"(?:: )?(?P<remote_gid>[0-9a-fA-F:.]{2,50}))?(?:.{0,80}?hca (?P<nic>[\w.-]{1,40}))?"
 )
 
-#: Warnings about a setting that NCCL corrects, or a feature that it continues without.
-_HARMLESS: Final = re.compile(
-    r"ignor(?:ed|ing)\b|defaulting to|[Ll]imiting (?:value )?to|setting (?:it )?to"
-    r"|set (?:both|it) to|cap it to|not using it|[Uu]nsetting|[Ss]kipping|GID table changed"
-    r"|is disabled\.?\s*$|disabling CollNet|using dlid as|not supported prior to"
-    r"|NUMA auto balancing|iommu=pt|Failed to open libibverbs|Only EFA provider is supported"
-    r"|aws-ofi-nccl initialization failed|Could not find real path|Cannot get incoming CPU"
-    r"|OFI Failed to initialize \w+ protocol"
-)
-
-
-def is_harmless_warning(line: str) -> bool:
-    """Return whether NCCL continues normally after an `NCCL WARN` line."""
-    return _HARMLESS.search(line) is not None
-
-
 NCCL_GATES: Final[Gates] = (
     gate("Got completion", rule("ib_completion", " with ", _COMPLETION, convert=_completion)),
     # The same status in the words of UCX, Open MPI and libfabric.
@@ -100,6 +83,7 @@ NCCL_GATES: Final[Gates] = (
             "ransport retry counter exceeded",
             "RETRY EXCEEDED ERROR",
             "Unresponsive receiver",
+            "Unresponsive remote",
             "Unreachable remote",
             "(UNDELIVERABLE)",
         )
@@ -163,6 +147,7 @@ NCCL_GATES: Final[Gates] = (
         ),
         rule("ib_call", "Call to ibv_", r"Call to (?P<call>ibv_\w{1,40}) failed"),
         rule("shm_full", "No space left on device"),
+        rule("shm_full", "failed to extend"),
         rule("ib_call", "NET/OFI", r"NET/OFI .{0,160}(?:RC: -|failed: )"),
         rule("code_mismatch", "essage truncated"),
         rule("code_mismatch", "posted incorrect receive info"),
@@ -222,6 +207,7 @@ NCCL_GATES: Final[Gates] = (
     gate(" ibv_", rule("ib_call", "UCX ", r"ERROR .{0,20}(?P<call>ibv_\w{1,40})\(")),  # UCX
     gate("UCX  ERROR", rule("ib_call", "Input/output error")),  # of the network, not of storage
     gate("shared memory segment", rule("shm_full", "Error while creating shared memory")),
+    gate("shm/nccl-", rule("shm_full", "failed to extend"), rule("shm_full", "Could not map")),
     gate("Call to recv from", rule("peer_reset", "failed", "Call to recv from " + _PEER)),
     gate("Init COMPLETE", rule("connected", "Init COMPLETE")),
     gate("socketStartConnect", rule("peer_connect", "failed", "Connect to " + _PEER)),

@@ -400,8 +400,12 @@ _STORAGE: Final[Gates] = (
 #: Lines of a traceback that Python prints and ignores, as it does for destructors.
 IGNORED_LINES_MAX: Final = 16
 
+#: What Python prints between two exceptions of one traceback.
+_CHAINED: Final = r"above exception(?:, another exception| was the direct cause)"
+
 _EXCEPTIONS: Final[Gates] = (
     gate("Exception ignored in", rule("ignored_traceback", "Exception ignored in")),
+    gate("above exception", rule("chained_frame", "above exception", _CHAINED)),
     # multiprocessing cannot remove its temporary folder on NFS, and goes on.
     gate("resource busy: '.nfs", rule("ignored_exception", "resource busy")),
     gate("Error", rule("exception", "Error", _EXCEPTION, convert=_classify_exception)),

@@ -1,6 +1,7 @@
 """Healthy reports and successful runs have no finding, and the unknown is not called healthy."""
 
 import json
+import math
 
 import pytest
 from click.testing import CliRunner
@@ -123,6 +124,7 @@ def test_faulty_twin_names_its_part(text: str, fault: str, subject: dict) -> Non
         ("[900.0] [ascend] [ERROR] [devdrv] something new\n", "line 1 reports a failure"),
         ('# TYPE acme_ok gauge\nacme_ok{card="1"} 0\n', "no line that Outrider knows"),
         ("n1:7:9 [0] NCCL INFO Bootstrap : Using eth0:10.0.0.1<0>\n", "no line that Outrider"),
+        ("n1:7:9 [0] NCCL INFO Using network Socket\n", "whether its job ran or failed"),
         ('{"DCGM Diagnostic": {"runtime_error": "no host engine"}}', "no host engine"),
         ('{"DCGM Diagnostic": {"test_categories": [7', "cut off"),
         ("<nvidia_smi_log></nvidia_smi_log>", "without any result"),
@@ -138,6 +140,8 @@ def test_cut_report_is_judged_as_far_as_it_goes() -> None:
     assert ask(xml("Yes")[:-40], "--kind", "kmsg")[0] == 1
 
 
+TRACEBACK = 'Traceback (most recent call last):\n  File "fit.py", line 3, in <module>\n    fit()\n'
+HANDLING = "\nDuring handling of the above exception, another exception occurred:\n\n"
 FAILED = "[rank0]: torch.distributed.DistBackendError: NCCL error in: a.cpp:7, internal error\n"
 
 
@@ -147,9 +151,44 @@ FAILED = "[rank0]: torch.distributed.DistBackendError: NCCL error in: a.cpp:7, i
         f"n1:7:9 [0] a.cc:1 NCCL WARN The moon is in the wrong phase\n{FAILED}",
         f"{FAILED}[rank0]: Last error:\n[rank0]: The moon is in the wrong phase\n",
         "[rank0]: RuntimeError: The moon is in the wrong phase\n",
+        f"{FAILED.strip()}. Last error: The moon is in the wrong phase\n",
+        "XlaRuntimeError: unhandled system error. Last NCCL warning(error) log entry (may be "
+        "unrelated) 'The moon is in the wrong phase'.\n",
+        f"{TRACEBACK}moon.Eclipsed: The moon is in the wrong phase\n",
+        f"{TRACEBACK}RuntimeError: one\n{HANDLING}{TRACEBACK}OSError: moon in the wrong phase\n",
+        f"RuntimeError: {'Something failed. ' * 12}Reason: The moon is in the wrong phase\n",
+        "ERROR: The moon is in the wrong phase\nsrun: error: n1: task 0: Exited with exit code 1\n",
     ],
 )
 def test_unknown_reason_is_quoted_and_not_judged(text: str) -> None:
     (found,) = ask(steps(1, 5) + text)[1]
     assert found["fault"] == "job.rank_exit" and "wrong phase" in found["explanation"]
-    assert "own code" not in found["explanation"] and "consequences" not in found["explanation"]
+    assert "its program" not in found["explanation"] and "consequences" not in found["explanation"]
+
+
+@pytest.mark.parametrize("is_last", [True, False])
+def test_known_exception_of_a_chain_names_the_cause(is_last: bool) -> None:
+    errors = ["OSError: [Errno 28] No space left on device\n", "KeyError: 'path'\n"]
+    first, last = reversed(errors) if is_last else errors
+    deep = TRACEBACK + '  File "a.py", line 1, in call\n    call()\n' * 30
+    (found,) = ask(steps(1, 5) + deep + first + HANDLING + deep + last)[1]
+    assert found["fault"] == "storage.full"
+
+
+@pytest.mark.parametrize("last", ["SystemExit: 0", "Note: all is well", "mod.OldWarning: soon"])
+def test_end_of_a_traceback_that_is_no_failure_is_no_exception(last: str) -> None:
+    found = ask(steps(1, 5) + f"{TRACEBACK}{last}\n")[1]
+    assert [one["fault"] for one in found] == ["monitor.blind"]
+
+
+def test_loss_history_is_not_read_as_a_log() -> None:
+    history = [{"loss": 2.0 if step < 30 else math.nan, "step": step} for step in range(1, 60)]
+    text = json.dumps({"global_step": 59, "log_history": history}, indent=2)
+    assert [one["fault"] for one in ask(text, "--kind", "train_log")[1]] == ["job.loss_nan"]
+
+
+def test_state_of_a_machine_has_its_own_advice_and_ends_no_job() -> None:
+    state = "\t\tPhysical state: Polling\n"
+    (alone,) = ask(state)[1]
+    assert (alone["response"], alone["data"]["message"]) == ("page", "tool_port_down")
+    assert [one["response"] for one in ask(state + steps(1, 5))[1]] == ["watch"]

@@ -53,7 +53,7 @@ SERIOUS = {
         "[1.0] usb 1-1: new\n" * 9 + f"{WARN} The moon is in the wrong phase\n",
         "wrong phase",
     ),
-    "an unknown exception": (STEPS + TRACEBACK, "Traceback"),
+    "a traceback that is cut off": (STEPS + TRACEBACK.rsplit("\n", 2)[0], "Traceback"),
     "an unknown error of NCCL": (
         STEPS + "[rank0]: NCCL ERROR 7 in group\n",
         "NCCL ERROR 7",

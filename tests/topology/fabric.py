@@ -30,6 +30,26 @@ def description(switch: str) -> str:
     return f"MF0;{switch}:MQM9700/U1"
 
 
+def ports_report() -> str:
+    """Return what `ibnetdiscover -p` prints: each cable from both ends, and a free port."""
+    switches = {name: (f"SW     3  1 0x{guid}", description(name)) for name, guid in GUID.items()}
+    cables = [(switches[lower], switches[upper]) for lower, upper in CABLES] + [
+        (
+            (f"CA    7  1 0x{node:015x}{device}", f"n{node} mlx5_{device}"),
+            switches[leaf(node, device)],
+        )
+        for node in range(1, 5)
+        for device in (0, 1)
+    ]
+    lines = [
+        f"{near[0]} 4x NDR - {far[0]} ( '{near[1]}' - '{far[1]}' )"
+        for cable in cables
+        for near, far in (cable, cable[::-1])
+    ]
+    free, name = switches["spine-0"]
+    return "\n".join([*lines, f"{free} 4x ???{'':36}'{name}'"])
+
+
 def ibnetdiscover() -> str:
     blocks = [
         "#\n# Topology file: generated on Mon Nov 30 00:00:00 2026\n#\n# Initiated from node "

@@ -6,7 +6,17 @@ import tomllib
 from pathlib import Path
 
 import pytest
-from fabric import CABLES, NODES, iblinkinfo, ibnetdiscover, kubernetes, leaf, lldp, slurm_tree
+from fabric import (
+    CABLES,
+    NODES,
+    iblinkinfo,
+    ibnetdiscover,
+    kubernetes,
+    leaf,
+    lldp,
+    ports_report,
+    slurm_tree,
+)
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
@@ -33,10 +43,11 @@ def read(kind: str, text: str, tmp_path: Path, name: str = "file") -> Discovered
     ("kind", "text"),
     [
         ("ibnetdiscover", ibnetdiscover()),
+        ("ibnetdiscover", ports_report()),
         ("iblinkinfo", iblinkinfo(False)),
         ("iblinkinfo", iblinkinfo(True)),
     ],
-    ids=["ibnetdiscover", "iblinkinfo", "iblinkinfo --line"],
+    ids=["ibnetdiscover", "ibnetdiscover -p", "iblinkinfo", "iblinkinfo --line"],
 )
 def test_reads_devices_leaves_and_spines_of_an_infiniband_fabric(
     kind: str, text: str, tmp_path: Path

@@ -196,7 +196,7 @@ class HostRule(Rule):
             case "limit":
                 reason = f"{node} has reached its limit of {payload.name}"
                 self._suspect("node.limit", node, now, (piece,), reason, event, decisive=False)
-            case "diagnosis" if payload.name in DIAGNOSED:
+            case "diagnosis" if payload.name in DIAGNOSED:  # from an agent of 0.1.0
                 self._diagnosis(str(payload.name), node, piece, now)
             case "shutdown":
                 self._shut_down.add(node)

@@ -96,6 +96,6 @@ class KernelMessageRule(Rule):
             response=response,
             culprit=message.culprit,
             repair=message.repair,
-            decisive=is_acted_on or FAULTS[message.fault].decisive,
+            decisive=is_acted_on or (FAULTS[message.fault].decisive and not message.is_state),
             lasts=LASTS_SECONDS,
         )

@@ -48,7 +48,7 @@ class RankErrors:
         who = signal.node if signal.rank is None else signal.rank
         known = errors.get(who)
         is_new = known is None and len(errors) < ERRORS_MAX
-        if is_new or (known is not None and _vagueness(message) < _vagueness(known.message)):
+        if is_new or (known is not None and message.vagueness < known.message.vagueness):
             subject = Subject(job=state.name, rank=signal.rank)
             errors[who] = RankError(message, confirmation(now, "rank_error", subject, text))
 
@@ -68,7 +68,3 @@ class RankErrors:
     def forget(self, job: str) -> None:
         """Forget all errors of a job."""
         self._errors.pop(job, None)
-
-
-def _vagueness(message: Message) -> int:
-    return 2 if message.fault == "job.rank_exit" else int(message.is_general)

@@ -54,7 +54,6 @@ from detectors.inspect.train_log.records import (
 )
 from detectors.inspect.train_log.wrong_results import find_wrong_results
 from outrider.catalogue import RESPONSES
-from outrider.parsers.nccl import is_harmless_warning
 from outrider.parsers.train_log import parse_line
 from outrider.signals import Subject
 
@@ -83,6 +82,7 @@ _SYSTEM_ERROR: Final = ("system", "SystemError")
 STALL_SECONDS: Final = 120.0
 #: Words by which an error says that another process failed first.
 _OF_A_PEER: Final = re.compile(r"[Rr]emote|by peer|Broken pipe|ChildFailed|SignalException|aborted")
+_ASK_NCCL: Final = "Run the job with NCCL_DEBUG=INFO, so that NCCL prints its reason."
 _EXITS: Final = ("elastic_exit", "task_exit")
 #: How C++ and PyTorch's hook print an exception that ends the process; a CUDA error does, too.
 _UNCAUGHT: Final = re.compile(
@@ -139,7 +139,7 @@ def _analyze_attempt(sources: Sequence[Source], context: Context) -> list[Findin
     return found + [
         replace(message_finding(entry, Subject(), [one.evidence()]), response="ignore")
         for one in log.notes.values()
-        if (entry := one.record.entry) is not None and log.figures.has_steps()
+        if (entry := one.record.entry) is not None
     ]
 
 
@@ -231,8 +231,7 @@ def _is_serious(one: LogRecord) -> bool:
     """Return whether a record is an error of CUDA or a serious warning of NCCL."""
     if one.what == "ib_async":
         return False  # an error of a port has a finding; its other events are no trouble
-    text = one.record.text
-    return one.what == "cuda_error" or ("NCCL WARN" in text and not is_harmless_warning(text))
+    return one.what == "cuda_error" or "NCCL WARN" in one.record.text
 
 
 def _went_on(episode: Episode) -> bool:
@@ -284,7 +283,7 @@ def _by_setup(
         return None
     if found is not None and not found.is_vague:
         is_open = found.culprit == "none" and found.fault != "job.hang"
-        if not (is_open or (found.fault == "job.start_failed" and not found.headline)):
+        if not (is_open or (found.fault == "job.start_failed" and not found.data.message)):
             return None
     one, entry = min(entries, key=lambda each: each[1].is_general)
     lines = [other.evidence() for other, same in entries if same is entry]
@@ -293,24 +292,28 @@ def _by_setup(
 
 def _with_reason(found: Finding, episode: Episode) -> Finding:
     """Put NCCL's own reason first, where no entry knows it and the finding names no cause."""
-    is_open = found.is_vague or (found.fault == "job.start_failed" and not found.headline)
-    warnings = [one for one in episode.of("nccl_warn") if not is_harmless_warning(one.record.text)]
-    reasons = warnings + episode.of("reason")
-    if (
-        not is_open
-        or not reasons
-        or (found.headline and not is_before(reasons[0], _first(found, episode)))
-    ):
+    has_entry = bool(found.data.message)
+    if not (found.is_vague or (found.fault == "job.start_failed" and not has_entry)):
         return found
+    reasons = episode.of("nccl_warn") + episode.of("reason")
+    if not reasons:
+        is_of_nccl = any(not _OF_A_PEER.search(one.record.text) for one in episode.of("nccl_error"))
+        needs_log = is_of_nccl and found.fault == "job.rank_exit" and not has_entry
+        return replace(found, next_steps=(_ASK_NCCL, *found.next_steps)) if needs_log else found
     reason = reasons[0]
+    # PyTorch prints NCCL's reason below its own exception, which says nothing more.
+    first = _first(found, episode)
+    is_wrapper = first.what == "exception" and "NCCL error" in first.record.text
     evidence = tuple(dict.fromkeys((reason.evidence(), *found.evidence)))
-    said = f"NCCL gives this reason, which Outrider does not know: {own_words(reason)}."
-    if found.headline:
-        return replace(found, explanation=f"{found.explanation} {said}", evidence=evidence)
-    return finding(
-        found.fault if found.fault == "job.start_failed" else "job.rank_exit",
+    if has_entry and not is_wrapper:
+        said = f"{found.explanation} Before that, NCCL warned: {own_words(reason)}."
+        is_earlier = is_before(reason, first)
+        return replace(found, explanation=said, evidence=evidence) if is_earlier else found
+    headline = "NCCL gives a reason that Outrider does not know"
+    unknown = finding(
+        found.fault if is_wrapper or found.fault == "job.start_failed" else "job.rank_exit",
         found.subject,
-        said,
+        f"{headline}. Its own words: {own_words(reason)}.",
         evidence=evidence,
         culprit="none",
         response="page",
@@ -319,6 +322,7 @@ def _with_reason(found: Finding, episode: Episode) -> Finding:
         decisive=False,
         next_steps=("Look that message up; NCCL_DEBUG=INFO shows what led to it.",),
     )
+    return replace(unknown, headline=headline)
 
 
 def _first(found: Finding, episode: Episode) -> LogRecord:
@@ -459,7 +463,25 @@ def _failed_setup(episode: Episode, log: TrainingLog, context: Context) -> Findi
         failed += [one for one in episode.of("nccl_error") if one.details.code in _SYSTEM_ERROR]
     if not failed or log.figures.has_steps():
         return None
-    return start_finding(failed[0], context.job_subject, [one.evidence() for one in failed[:8]])
+    evidence = [one.evidence() for one in failed[:8]]
+    of_nccl = episode.of("nccl_error")
+    if failed[0].what == "nccl_error" or (of_nccl and failed[0].what == "exception"):
+        headline = "NCCL failed in a job without any step, and its reason is not in this log"
+        unknown = finding(
+            "job.start_failed",
+            context.job_subject,
+            f"{headline}. Its own words: {own_words(of_nccl[0])}.",
+            evidence=evidence,
+            culprit="none",
+            decisive=False,
+            next_steps=(
+                _ASK_NCCL,
+                "Common causes are the wrong interface (NCCL_SOCKET_IFNAME), a firewall, a small "
+                "/dev/shm and a low `ulimit -l`.",
+            ),
+        )
+        return replace(unknown, headline=headline)
+    return start_finding(failed[0], context.job_subject, evidence)
 
 
 def _is_blamed(

@@ -3,6 +3,7 @@
 import re
 from collections.abc import Sequence
 from dataclasses import replace
+from math import inf
 from signal import Signals
 from typing import Final
 
@@ -10,11 +11,13 @@ from detectors.core.rules.exits import VICTIM_CODES
 from detectors.inspect.context import Context
 from detectors.inspect.findings import EvidenceLine, Finding, finding, message_finding
 from detectors.inspect.train_log.records import (
+    FRAMES,
     Episode,
     LogRecord,
     TrainingLog,
     rank_of_file,
 )
+from detectors.inspect.unknown_lines import failure_before
 from outrider.catalogue.message_book import Message
 from outrider.signals import Subject
 
@@ -147,7 +150,7 @@ def first_cause(causes: list[LogRecord]) -> LogRecord:
 
 def _says_more(one: LogRecord, first: LogRecord) -> bool:
     """Return whether a specific message follows a general one of the same rank."""
-    if one.cause is None or one.cause.is_general or not (first.cause and first.cause.is_general):
+    if one.cause is None or first.cause is None or one.cause.vagueness >= first.cause.vagueness:
         return False
     is_near = one.file == first.file and 0 < one.line - first.line <= _LINES_BESIDE
     is_open = first.what != "cuda_error" and first.cause.name != "exception_in_own_code"
@@ -296,6 +299,7 @@ def is_root(
 #: Ranks with the same error that an explanation lists.
 _RANKS_NAMED: Final = 8
 _QUOTED_CHARS_MAX: Final = 200
+_OF_LAUNCHERS: Final = ("ChildFailedError", "CalledProcessError", "ProcessExitedException")
 _ERRORS_OF_SAVES: Final = ("RuntimeError", "OSError", "PermissionError", "CheckpointException")
 
 
@@ -326,6 +330,9 @@ def _on_other_ranks(one: LogRecord, rank: int | None, episode: Episode) -> dict[
 
 def cause_finding(one: LogRecord, episode: Episode, log: TrainingLog, context: Context) -> Finding:
     """Return the finding about the record that is the cause."""
+    chain = _chain(one, episode)
+    if one.cause is not None:
+        one = min(chain, key=lambda each: each.cause.vagueness if each.cause else inf)
     subject = place(one, episode, log, context)
     same = _on_other_ranks(one, subject.rank, episode)
     shown = {id(other) for other in (one, *same.values())}
@@ -340,6 +347,8 @@ def cause_finding(one: LogRecord, episode: Episode, log: TrainingLog, context: C
         more = f" and {len(same) - _RANKS_NAMED} more" if len(same) > _RANKS_NAMED else ""
         cascade = f" The same error is on rank{'s' * (len(same) > 1)} {ranks}{more}.{cascade}"
     if one.cause is not None:
+        if one.cause.is_general and own_words(chain[-1]) != own_words(one):
+            cascade = f" Its traceback ends with {own_words(chain[-1])}.{cascade}"
         return _by_entry(one, one.cause, subject, evidence, cascade, episode, log, context)
     match one.what:
         case "pod_pressure" | "killed":
@@ -360,7 +369,27 @@ def cause_finding(one: LogRecord, episode: Episode, log: TrainingLog, context: C
                 next_steps=("Read the log of this process, and the kernel log of its host.",),
             )
         case _:
-            return _exit(one, subject, evidence, cascade)
+            return _exit(one, subject, evidence, cascade, _last_words(one, episode, log))
+
+
+def _chain(first: LogRecord, episode: Episode) -> list[LogRecord]:
+    """Return an exception and those that its traceback says were raised while handling it."""
+    chain = [first]
+    is_announced = False
+    for one in episode.records:
+        is_own = (one.file, one.record.rank) == (first.file, first.record.rank)
+        if not is_own or one.line <= first.line:
+            continue
+        if one.what == "chained_frame":
+            if one.line - chain[-1].line > _LINES_BESIDE:
+                break
+            is_announced = True
+        elif one.what not in FRAMES:
+            if not is_announced:
+                break
+            chain.append(one)
+            is_announced = False
+    return chain
 
 
 def own_words(one: LogRecord) -> str:
@@ -371,6 +400,8 @@ def own_words(one: LogRecord) -> str:
         said = ": ".join(filter(None, (details.type, details.message)))
     elif "NCCL WARN " in one.record.text:
         said = one.record.text.partition("NCCL WARN ")[2]
+    if said.find("Reason: ") > _QUOTED_CHARS_MAX // 2:
+        said = said[said.index("Reason: ") :]
     return f'"{said[:_QUOTED_CHARS_MAX].strip()}"'
 
 
@@ -605,7 +636,18 @@ def _nan(
     )
 
 
-def _exit(one: LogRecord, subject: Subject, evidence: Evidence, cascade: str) -> Finding:
+def _last_words(end: LogRecord, episode: Episode, log: TrainingLog) -> EvidenceLine | None:
+    """Return the error that was printed before a rank's exit, where no entry knows it."""
+    for one in episode.of("exception", "nccl_error", "teardown"):
+        if one.order < end.order and one.details.type not in _OF_LAUNCHERS:
+            return one.evidence()
+    sources = (one for one in log.sources if one.file == end.file)
+    return next((failure_before(one, end.line, log.messages) for one in sources), None)
+
+
+def _exit(
+    one: LogRecord, subject: Subject, evidence: Evidence, cascade: str, said: EvidenceLine | None
+) -> Finding:
     code = exit_code(one)
     if code in (-9, 137):
         text = "A rank was killed (SIGKILL), and no line says by what: often the host's memory."
@@ -619,14 +661,26 @@ def _exit(one: LogRecord, subject: Subject, evidence: Evidence, cascade: str) ->
         )
     if code in (-7, 135):
         return _bus_error(subject, evidence, cascade)
+    if code in (-4, 132):
+        why = "A rank met an instruction that this CPU does not have (SIGILL)." + cascade
+        steps = ("Build the program's extensions on this kind of CPU, and clear their cache.",)
+        return finding("job.app_error", subject, why, evidence=evidence, next_steps=steps)
     if code in CRASHES:
         why = f"A rank crashed (exit {code})." + cascade
         steps = ("Run it with PYTHONFAULTHANDLER=1 to see where it crashes.",)
         return finding("job.app_error", subject, why, evidence=evidence, next_steps=steps)
+    why = f"A rank ended by itself with exit code {code}, and no known line says why."
+    if said is not None:
+        why += f' The error before it: "{said.text[-_QUOTED_CHARS_MAX:]}".'
     return finding(
-        "job.app_error",
+        "job.rank_exit",
         subject,
-        f"A rank ended by itself with exit code {code}; its own output says why." + cascade,
+        why,
         is_vague=True,
-        evidence=evidence,
+        evidence=dict.fromkeys(filter(None, (said, *evidence))),
+        culprit="none",
+        response="page",
+        repair="investigate",
+        decisive=False,
+        next_steps=("Read that rank's own output above the launcher's report.",),
     )

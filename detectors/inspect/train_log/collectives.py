@@ -121,6 +121,15 @@ _REPORTS: Final = (
     ),
     (("desync_unfinished",), "the desync report names it as the one that did not finish"),
 )
+_FIRST_COLLECTIVE: Final = (
+    "This was a group's first collective, so its path may never have worked: try "
+    "NCCL_P2P_DISABLE=1 (PCIe ACS, IOMMU) and NCCL_SOCKET_IFNAME. Raise the time-out if one rank "
+    "prepares data for that long."
+)
+_LATER_COLLECTIVE: Final = (
+    "Check that all ranks make the same calls and have as many batches; raise the time-out if one "
+    "evaluates or saves for that long."
+)
 _COMPLETED_LESS: Final = "it completed fewer collectives than the others"
 
 
@@ -140,7 +149,7 @@ def find_hang(episode: Episode, log: TrainingLog, context: Context) -> Finding |
     suspects, how = _suspects(episode, reports, stuck, head, waits, log, context)
     evidence = [one.evidence() for one in reports[:4]] + [one.evidence() for one in waits[:6]]
     if not suspects:
-        return _no_suspect(waits, evidence, context)
+        return _no_suspect(waits, evidence, log, context)
     lines = [*_last_phases(suspects, log), *episode.records, *episode.progress]
     own = [
         one.evidence() for one in lines if one.record.rank in suspects and one.what not in _TIMEOUTS
@@ -284,9 +293,12 @@ def _desync(
     )
 
 
-def _no_suspect(waits: list[LogRecord], evidence: list[EvidenceLine], context: Context) -> Finding:
+def _no_suspect(
+    waits: list[LogRecord], evidence: list[EvidenceLine], log: TrainingLog, context: Context
+) -> Finding:
     """Return the finding about a collective for which no rank is late."""
     operations = Counter(one.details.op for one in waits if one.details.op)
+    is_first = {one.details.seq for one in waits} - {None} == {1} and not log.figures.has_steps()
     inside = f" in {operations.most_common(1)[0][0]}" if operations else ""
     return finding(
         "job.hang",
@@ -295,6 +307,7 @@ def _no_suspect(waits: list[LogRecord], evidence: list[EvidenceLine], context: C
         "never joined and printed nothing, or all joined and the network or a GPU stopped.",
         evidence=evidence,
         next_steps=(
+            _FIRST_COLLECTIVE if is_first else _LATER_COLLECTIVE,
             "Fetch the flight-recorder dumps of all ranks and inspect them together.",
             "Look for the rank whose log ends first.",
         ),
@@ -606,9 +619,15 @@ def _code_bug(lines: list[Complaint], context: Context) -> Finding:
     return finding(
         "job.app_error",
         Subject(job=context.job_name, node=lines[0].local),
-        f"{status.name}: {status.meaning}. That is a bug in memory registration or in the "
-        "program, not a broken link.",
+        f"{status.name}: {status.meaning}. That is no broken link. Mostly memory was "
+        "registered wrongly; a process or GPU that fails at one end does it too.",
         evidence=[one.record.evidence() for one in lines],
+        next_steps=(
+            "Read the log and the kernel log of the peer, and use one version of NCCL and the same "
+            "settings on all nodes.",
+            "If the job runs with NCCL_NET_GDR_LEVEL=0, check nvidia-peermem, PCIe ACS and the "
+            "IOMMU.",
+        ),
     )
 
 

@@ -112,6 +112,8 @@ def find_planned_stop(
         (plan.details.kind or ""),
         "it ended by itself" if plan.what == "done" else "it was asked to stop",
     )
+    if plan.details.signal in ("SIGHUP", "1"):
+        words = "it got SIGHUP, as when its terminal is closed; start it in tmux, not with nohup"
     return finding(
         "job.planned_stop",
         Subject(

@@ -11,7 +11,6 @@ import re
 from collections import Counter, deque
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
-from itertools import pairwise
 from typing import Final
 
 import msgspec
@@ -21,8 +20,10 @@ from detectors.inspect.findings import EvidenceLine
 from detectors.inspect.kernel_lines import AS_KERNEL
 from detectors.inspect.sources import Source
 from detectors.inspect.train_log.figures import Figures
+from detectors.inspect.train_log.own_reasons import with_last_exceptions, with_reasons
 from outrider.catalogue.message_book import MESSAGES, Message, MessageBook
 from outrider.parsers.host_reports import read_host_report
+from outrider.parsers.job_messages import is_machine_state
 from outrider.parsers.kernel_log import new_filter, relevant_lines
 from outrider.parsers.kernel_log_prefix import (
     is_unread_report,
@@ -84,7 +85,9 @@ RESULTS: Final = frozenset(
     }
 )
 #: Kinds that say where in the program an error below them occurred.
-FRAMES: Final = frozenset({"saving_frame", "starting_frame", "connecting_frame", "waiting_frame"})
+FRAMES: Final = frozenset(
+    {"saving_frame", "starting_frame", "connecting_frame", "waiting_frame", "chained_frame"}
+)
 #: Kinds after which a rank is dead: one late step line does not prove that the job lives.
 FATAL: Final = frozenset(
     {
@@ -526,7 +529,8 @@ def _read(source: Source, year: int, log: TrainingLog) -> Iterator[LogRecord]:
     file = source.file
     hint = rank_of_file(source.name) if file else None
     for number, block in source.numbered_blocks():
-        records = _with_reasons(block, scanner.feed(block, before), year)
+        records = with_reasons(block, scanner.feed(block, before), year)
+        records = with_last_exceptions(block, records, year, log.messages)
         before = block
         for offset, record in _with_serious(block, records, year):
             source.is_understood |= record.what not in _SAY_NOTHING
@@ -542,24 +546,6 @@ def _read(source: Source, year: int, log: TrainingLog) -> Iterator[LogRecord]:
                 record = msgspec.structs.replace(record, wall=wall, rank=rank)  # noqa: PLW2901
             yield LogRecord(number + offset, file, record, last)
         _keep_kernel(block, number, file, log, known)
-
-
-def _with_reasons(
-    block: bytes, records: list[tuple[int, Record]], year: int
-) -> list[tuple[int, Record]]:
-    """Add a record `reason` for each line below NCCL's `Last error:` that no rule reads."""
-    if b"Last error:" not in block:
-        return records
-    known = {offset for offset, _ in records}
-    lines = block.decode("utf-8", "replace").split("\n")
-    added = []
-    for offset, (heading, line) in enumerate(pairwise(lines), 1):
-        before, found, after = heading.partition("Last error:")
-        said = line.removeprefix(before).strip()
-        if found and not after.strip() and said and offset not in known:
-            groups = {"message": said[:200]}
-            added.append((offset, make_record("reason", line[:LINE_CHARS_MAX], groups, year)))
-    return sorted(records + added, key=lambda one: one[0])
 
 
 def _with_serious(
@@ -597,8 +583,9 @@ def _keep_kernel(
     if len(log.kernel) >= KERNEL_LINES_MAX:
         return
     for number, line in relevant_lines(block, first, known):
-        if (report := read_host_report(line)) is not None:
-            log.kernel.append((number, file, report.node or origin(line).node, line))
+        report = read_host_report(line)
+        if report is not None or is_machine_state(line, log.messages):
+            log.kernel.append((number, file, (report and report.node) or origin(line).node, line))
             continue
         match = _HOST_BEFORE.match(line)
         for node, rest in ((None, line), (match[1], line[match.end() :]) if match else (None, "")):

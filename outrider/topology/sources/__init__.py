@@ -39,7 +39,7 @@ FORMATS: dict[str, tuple[Reader, str]] = {
         slurm.read,
         "topology.conf or .yaml, slurm.conf, or `scontrol show topology` or `nodes -o`",
     ),
-    "ibnetdiscover": (infiniband.read_netdiscover, "what `ibnetdiscover` prints"),
+    "ibnetdiscover": (infiniband.read_netdiscover, "what `ibnetdiscover [-p]` prints"),
     "iblinkinfo": (infiniband.read_linkinfo, "what `iblinkinfo` prints, with or without --line"),
     "kubernetes": (_from_json(kubernetes.read), "what `kubectl get nodes -o json` prints"),
     "lldp": (

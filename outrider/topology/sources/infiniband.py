@@ -21,6 +21,12 @@ _OTHER = re.compile(r'(?:Ca|Rt|Hca)\s+\d+\s+"[HR]-[0-9a-fA-F]{16}"')
 _PORT = re.compile(
     r'\[(\d+)\](?:\[[^\]]*\])?(?:\([0-9a-fA-F]+\))?\s+"([SHR])-([0-9a-fA-F]{16})"\[(\d+)\]'
 )
+#: `ibnetdiscover -p` prints type, LID, port and GUID of one end, width and speed, the other end if
+#: there is one, and their descriptions.
+_END = r"(SW|CA|RT|\?\?) +\d+ +\d+ 0x([0-9a-fA-F]{16})"
+_PORTS_REPORT = re.compile(f"^{_END} ", re.MULTILINE)
+_CABLE = re.compile(rf"{_END} [^']{{1,40}}? - {_END} \( '(.*?)' - '(.*)' \)\s*$")
+_OPEN_PORT = re.compile(rf"{_END} [^'(]*'.*'\s*$")
 _QUOTED = re.compile(r'"([^"]*)"')
 _LINK_HEAD = re.compile(r"(Switch|CA|Router|\?\?): (?:0x([0-9a-fA-F]{16}) )?(.*):\s*$")
 _LINK_PORT = re.compile(
@@ -47,7 +53,9 @@ class _Fabric:
 
 
 def read_netdiscover(text: str, file: str) -> DiscoveredSite:
-    """Read the output of `ibnetdiscover`."""
+    """Read the output of `ibnetdiscover`, with or without `-p`."""
+    if _PORTS_REPORT.search(text):
+        return _read_ports_report(text, file)
     fabric = _Fabric()
     here = None
     for number, line in enumerate(text.splitlines(), 1):
@@ -77,6 +85,26 @@ def read_netdiscover(text: str, file: str) -> DiscoveredSite:
             elif port[2] == "H":
                 words = _QUOTED.findall(line.partition("#")[2])
                 fabric.hosts.append((here, words[0] if words else ""))
+    return _site(fabric)
+
+
+def _read_ports_report(text: str, file: str) -> DiscoveredSite:
+    fabric = _Fabric()
+    for number, line in enumerate(text.splitlines(), 1):
+        if (cable := _CABLE.match(line)) is None:
+            if _PORTS_REPORT.match(line) and not _OPEN_PORT.match(line):
+                raise InputError("is not a line of `ibnetdiscover -p`", file=file, line=number)
+            continue
+        ends = ((cable[1], cable[2].lower(), cable[5]), (cable[3], cable[4].lower(), cable[6]))
+        for (kind, guid, description), (far_kind, far_guid, far_description) in (ends, ends[::-1]):
+            if kind != "SW":
+                continue
+            fabric.switches[guid] = description
+            if far_kind == "SW":
+                fabric.cables.add((guid, far_guid))
+            elif far_kind == "CA":
+                fabric.hosts.append((guid, far_description))
+    fabric.hosts = list(dict.fromkeys(fabric.hosts))  # both ends list a cable
     return _site(fabric)
 
 
