@@ -13,6 +13,8 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from typing import Any, ClassVar
 
+import msgspec
+
 from collectors.runtime.gpu_inventory import GpuInventory, GpuNames, InstalledGpu, normalize_pci
 from collectors.runtime.nvlink_fabric import fabric_problems, read_fabric
 from collectors.runtime.types import (
@@ -65,6 +67,8 @@ _LINK_COUNTERS = {"replay": (0,), "recovery": (1,), "crc": (2, 3)}
 _RETIREMENT_CAUSES = {0: "single_bit", 1: "double_bit"}
 #: Time between checks for XID events. The kernel log has them within milliseconds, if readable.
 EVENT_SECONDS = 2.0
+#: Time between two reports of the GPUs' serial numbers and versions.
+IDENTITY_SECONDS = 3600.0
 #: Fields of `GpuReading` in the data of a `gpu_state` signal.
 _STATE = (
     "sm_mhz",
@@ -181,6 +185,20 @@ class NvmlReader:
             pci=normalize_pci(_text(bus)),
             serial=_text(serial or ""),
         )
+
+    def versions(self, index: int) -> dict[str, str]:
+        """Return the model, VBIOS and driver of an identified GPU, as far as they are readable."""
+        nvml, handle = self._nvml, self._handles[index]
+        calls = {
+            "model": lambda: nvml.nvmlDeviceGetName(handle),
+            "vbios": lambda: nvml.nvmlDeviceGetVbiosVersion(handle),
+            "driver": nvml.nvmlSystemGetDriverVersion,
+        }
+        found = {}
+        for name, call in calls.items():
+            with contextlib.suppress(nvml.NVMLError):
+                found[name] = _text(call())
+        return found
 
     def read(self, index: int) -> GpuReading:
         """Return all values of a GPU that was identified. Raises GpuLostError."""
@@ -361,6 +379,8 @@ class Nvml(Collector):
         self._inventory = GpuInventory(context.state_dir)
         self._gpus: dict[int, InstalledGpu] = {}
         self._changes = ChangeFilter()
+        self._identities: list[dict[str, Any]] = []
+        self._identity_changes = ChangeFilter(IDENTITY_SECONDS)
         #: (GPU, link) -> the link's error counters and `down`.
         self._links: dict[tuple[int, int], dict[str, int]] = {}
         #: GPU -> error counters of all links together.
@@ -419,6 +439,10 @@ class Nvml(Collector):
                 self._gpus[index] = self._reader.identify(index)
             except GpuLostError:
                 continue
+        self._identities = [
+            msgspec.structs.asdict(gpu) | self._reader.versions(index)
+            for index, gpu in self._gpus.items()
+        ]
         self._inventory.update(list(self._gpus.values()))
         self._reader.watch_events()
 
@@ -495,6 +519,8 @@ class Nvml(Collector):
         data: dict[str, object] = {"expected": expected}
         if lost:
             data["lost"] = lost
+        if self._identity_changes.is_due("gpus", self._identities, now):
+            data["gpus"] = self._identities
         return [self.signal(now, "gpu_count", seen, data=data)]
 
     def _gpu_signals(self, gpu: InstalledGpu, reading: GpuReading, now: float) -> list[Signal]:

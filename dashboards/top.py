@@ -180,7 +180,7 @@ def _head(status: StatusView, stale: str | None) -> "Text":
     head.append(plain(status.mode), style=mode_style)
     head.append("  PAUSED" if status.paused else "", style="bold red")
     spares = plain(", ".join(status.spares)) or "none"
-    head.append(f"  {counted(status.nodes, 'node')}, spares {spares}\nwitnesses ")
+    head.append(f"  {counted(status.nodes, 'node')}, free spares {spares}\nwitnesses ")
     for name, witness in status.witnesses.items():
         state, style = {
             True: ("", "green"),

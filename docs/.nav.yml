@@ -1,6 +1,7 @@
 nav:
   - Start: index.md
   - Limits: limits.md
+  - Measurements: measurements.md
   - Tutorials: [tutorials/*.md]
   - How-to guides:
       - Install:
@@ -21,6 +22,7 @@ nav:
           - how-to/other-tools.md
       - Operate:
           - how-to/console.md
+          - how-to/report.md
           - how-to/repair.md
           - how-to/troubleshooting.md
           - how-to/upgrade.md

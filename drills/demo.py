@@ -24,6 +24,7 @@ from alerts.targets.webhook import WebhookVerificationError, verify
 from alerts.webhook_schema import Data, read_message
 from detectors.witness.chart_data import ROWS_MAX
 from drills.cluster.settings import free_members, watch_settings
+from drills.demo_past import write_past
 from outrider.config.alerts import AlertsConfig
 from outrider.config.fleet import FleetSection
 from outrider.config.security import SecuritySection, write_secret
@@ -66,11 +67,12 @@ cluster_actions_per_hour = 0
 rack_actions_per_hour = 0
 switch_actions_per_hour = 0
 lemon_count = 0
+refill_spares = true
 """
 
 
 def prepare(folder: Path) -> Path:
-    """Write the configuration of the emulated site into `folder` and return its path."""
+    """Write the configuration and past of the emulated site into `folder`; return the former."""
     folder.mkdir(parents=True, exist_ok=True)
     with socket.socket() as probe:
         probe.bind(("127.0.0.1", 0))
@@ -92,6 +94,9 @@ def prepare(folder: Path) -> Path:
         f'secret_files = ["{folder}/secrets/webhook"]\n',
         encoding="utf-8",
     )
+    config = read_config(path)
+    jobs = DemoFleet(config, random.Random()).jobs  # noqa: S311 - only their nodes are used
+    asyncio.run(write_past(config, {name: job.nodes for name, job in jobs.items()}, GPUS))
     return path
 
 
@@ -251,7 +256,7 @@ class DemoFleet:
             job = self.jobs[order.job]
             data = {"state": "committed", "fence": order.fence, "attempt": job.attempt}
             self.emit("snapshot", job=job.name, value=job.step, data=data)
-        elif kind == "node.quarantine.requested" and order.node:
+        elif kind in ("node.quarantine.requested", "node.drain.requested") and order.node:
             self.out[order.node] = time.monotonic() + REPAIR_SECONDS
         elif kind == "job.restart.requested" and order.job in self.jobs:
             job = self.jobs[order.job]

@@ -436,13 +436,51 @@ _ALL: Final[tuple[Metric, ...]] = (
         type="gauge",
         component="witness",
         labels=("state",),
-        help="Nodes by state: healthy, suspect, lost, quarantined, maintenance, spare.",
+        help=(
+            "Nodes by state, as the console shows them: lost, quarantined, fault, recovering, "
+            "maintenance, suspect, unstable, silent, unknown, spare, healthy."
+        ),
     ),
     Metric(
         name="outrider_spares_free",
         type="gauge",
         component="witness",
-        help="Spare nodes not in use.",
+        help="Spare nodes that are unused, well and heard.",
+    ),
+    Metric(
+        name="outrider_heartbeat_age_seconds",
+        type="gauge",
+        component="witness",
+        labels=("node",),
+        help="Age of a node's newest heartbeat at the leader; of the 2,000 oldest at most.",
+    ),
+    Metric(
+        name="outrider_training_gpus",
+        type="gauge",
+        component="witness",
+        labels=("state",),
+        help="GPUs of jobs that run (running), and of jobs that stand or restart (idle).",
+    ),
+    Metric(
+        name="outrider_training_goodput_ratio",
+        type="gauge",
+        component="witness",
+        labels=("job",),
+        help="Share of a job's GPU time since its start that went into new steps.",
+    ),
+    Metric(
+        name="outrider_training_collective_timeouts_total",
+        type="counter",
+        component="witness",
+        labels=("job", "node"),
+        help="NCCL time-outs that the ranks of a job on a node have reported.",
+    ),
+    Metric(
+        name="outrider_training_loader_stalls",
+        type="gauge",
+        component="witness",
+        labels=("job",),
+        help="Confirmed stalls of a job's data loader, among the newest 5,000 incidents.",
     ),
     Metric(
         name="outrider_witness_leader",

@@ -439,10 +439,14 @@ class GpuStatePayload(GpuPayload):
 
 
 class GpuCountPayload(GpuPayload):
-    """`expected` number of GPUs, and those that were there before and are `lost`."""
+    """`expected` number of GPUs, and those that were there before and are `lost`.
+
+    `gpus`, once an hour: index, UUID, bus address, serial number, model and versions of each.
+    """
 
     expected: Number | None = None
     lost: tuple[Any, ...] | Flag = None
+    gpus: tuple[Any, ...] | None = None
 
 
 class DriverCallPayload(GpuPayload):

@@ -6,7 +6,7 @@ read.
 
 import asyncio
 import time
-from collections.abc import AsyncIterator, Iterable, Mapping
+from collections.abc import AsyncIterator, Container, Iterable, Mapping
 from typing import Final
 
 import msgspec
@@ -17,6 +17,7 @@ from msgspec.structs import asdict
 from detectors.witness.api.server import Pages, Refusal
 from detectors.witness.api.teams import WHOLE_SITE, JobScope
 from detectors.witness.ledger.protocol import LedgerError, StoredIncident
+from detectors.witness.node_states import NodeStates
 from detectors.witness.views import CouncilView, IncidentView, SiteStatus, read_leader_state
 from outrider.fleet import Fleet
 from outrider.incidents import OPEN
@@ -51,12 +52,6 @@ LETTERS: Final[dict[str, str]] = {
     "spare": "p",
     "healthy": "h",
 }
-_RANKS: Final = {state: rank for rank, state in enumerate(LETTERS)}
-#: Heartbeats come every second, and a node is suspected after four without one. The map waits a
-#: little longer, so that short pauses do not flicker.
-SILENT_SECONDS: Final = 5.0
-#: Responses to faults that end the work on the node.
-_WORK_LOST: Final = frozenset({"drain", "restart"})
 
 
 class _Jobs(msgspec.Struct, frozen=True):
@@ -255,7 +250,9 @@ class Feed:
             fence=state.fence,
         )
         views = [incident.view() for incident in self._open.values()]
-        letters = state_letters(recent.fleet, views, leader, recent.heard, recent.now())
+        letters = state_letters(
+            recent.fleet, views, leader, recent.heard, recent.now(), recent.busy_spares()
+        )
         summaries = {one.incident: self._summary(one, before) for one in incidents}
         changed = [
             summary
@@ -322,75 +319,8 @@ def state_letters(
     leader: CouncilView,
     heard: Mapping[str, float],
     now: float,
+    busy: Container[str] = (),
 ) -> str:
-    """Return one letter for each node, in the order of the fleet.
-
-    Args:
-        heard: time of each node's last heartbeat, on the clock of `now`, seconds.
-    """
-    by_incident = _states_by_incident(incidents)
-    maintenance = {name for name, on in leader.recovery.guard.maintenance.items() if on}
-    free = set(fleet.spares) - set(leader.recovery.claimed)
-    letters = []
-    for node in fleet.nodes:
-        name = node.node
-        reported = by_incident.get(name)
-        if reported == "lost":
-            state = "lost"
-        elif name in leader.recovery.quarantined:
-            state = "quarantined"
-        elif reported in ("fault", "recovering"):
-            state = reported
-        elif name in maintenance:
-            state = "maintenance"
-        elif reported is not None:
-            state = reported
-        elif name not in heard:
-            state = "unknown"
-        elif now - heard[name] > SILENT_SECONDS:
-            state = "silent"
-        else:
-            state = "spare" if name in free else "healthy"
-        letters.append(LETTERS[state])
-    return "".join(letters)
-
-
-def _states_by_incident(incidents: Iterable[IncidentView]) -> dict[str, str]:
-    """Return node -> its worst state by the open incidents about it."""
-    states: dict[str, str] = {}
-    for incident in incidents:
-        state = _node_state(incident)
-        if state is None:
-            continue
-        for node in incident_nodes(incident):
-            if node not in states or _RANKS[state] < _RANKS[states[node]]:
-                states[node] = state
-    return states
-
-
-def _node_state(incident: IncidentView) -> str | None:
-    """Return the state that an incident implies for its nodes; None if it has ended."""
-    unstable = incident.fault == "node.unstable"
-    if unstable and incident.state in ("suspected", "confirmed", "acting"):
-        return "unstable"  # the node works between the interruptions
-    match incident.state:
-        case "suspected":
-            return "suspect"
-        case "confirmed" | "acting":
-            return "lost" if incident.response in _WORK_LOST else "fault"
-        case "recovering":
-            return "recovering"
-        case _:
-            return None
-
-
-def incident_nodes(incident: IncidentView) -> list[str]:
-    """Return the nodes of an incident: its subject, or the members of a lost domain.
-
-    Faults of jobs concern no node.
-    """
-    if incident.fault.startswith("job."):
-        return []
-    if incident.details.nodes:
-        return list(incident.details.nodes)
-    return [incident.subject.node] if incident.subject.node is not None else []
+    """Return one letter for each node, in the order of the fleet. Arguments: `NodeStates`."""
+    states = NodeStates(fleet, incidents, leader, heard, now, busy)
+    return "".join(LETTERS[states.of(node.node)] for node in fleet.nodes)

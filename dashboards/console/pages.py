@@ -22,14 +22,13 @@ from dashboards.console.feed import Feed, Hello, event, incident_summary
 from detectors.witness.api.operators import list_incidents
 from detectors.witness.api.server import Pages, Refusal, Role, answer, number
 from detectors.witness.recent_state import JobHistory, JobMark
-from detectors.witness.views import JobLine, read_leader_state
+from detectors.witness.views import JobLine, JobStatus, read_leader_state
 from outrider.catalogue import FAULTS
 from outrider.catalogue.codes import CodeBook
 from outrider.config.console import ConsoleSection
 from outrider.config.witness import WitnessSection
 from outrider.explain.entries import runbook
 from outrider.fleet import Fleet
-from outrider.incidents import Standstill
 from outrider.signals import Signal, SignalData, Subject, json_number
 from outrider.standstill_text import full_text
 from outrider.wire import UNREADABLE
@@ -242,15 +241,16 @@ class SignalLine(msgspec.Struct, frozen=True, kw_only=True):
 def _add_jobs_and_nodes(pages: Pages) -> None:
     recent = pages.recent_state
 
-    async def standstills() -> dict[str, Standstill]:
+    async def job_states() -> dict[str, JobStatus]:
         council = read_leader_state((await pages.ledger.leader_state()).council)
-        return council.standing(pages.ledger.clock.monotonic(), pages.ledger.clock.wall())
+        clock = pages.ledger.clock
+        return pages.history.job_states(council.standing(clock.monotonic(), clock.wall()))
 
     async def jobs(request: web.Request) -> web.StreamResponse:
         scope = pages.scope(request)
-        standing = await standstills()
+        states = await job_states()
         return answer(
-            [_job_line(one, standing) for one in recent.listed() if scope.has_job(one.job)]
+            [_job_line(recent.jobs[job], one) for job, one in states.items() if scope.has_job(job)]
         )
 
     async def job(request: web.Request) -> web.StreamResponse:
@@ -258,10 +258,10 @@ def _add_jobs_and_nodes(pages: Pages) -> None:
         if history is None or not pages.scope(request).has_job(history.job):
             raise Refusal(404, "unknown", "this witness has no such job")
         after = int(number(request, "after", 0, 0, 2**53))
-        standing = await standstills()
+        status = (await job_states()).get(history.job, JobStatus(state=history.state))
         points = history.points[max(0, after - history.shed) :]
         details = JobDetails(
-            **msgspec.structs.asdict(_job_line(history, standing)),
+            **msgspec.structs.asdict(_job_line(history, status)),
             slots=history.slots[:SLOTS_MAX],
             marks=list(history.marks),
             work=[
@@ -295,6 +295,7 @@ def _add_jobs_and_nodes(pages: Pages) -> None:
                 "jobs": {job: numbers for job, numbers in ranks.items() if numbers},
                 "readings": [_signal_line(wall, signal) for wall, signal in recent.watch(name)],
                 "gauges": {gpu: one.columns() for gpu, one in recent.gauges.get(name, {}).items()},
+                "errors": recent.errors[name].charts() if name in recent.errors else {},
                 "events": [_signal_line(wall, signal) for wall, signal in recent.events(name)],
             }
         )
@@ -318,9 +319,9 @@ def _add_drill_reports(pages: Pages, root: Path) -> None:
     pages.add("GET", "/console/api/drill", report, Role.VIEWER)
 
 
-def _job_line(history: JobHistory, standing: dict[str, Standstill]) -> JobLine:
-    standstill = history.standstill(standing)
-    state = history.shown_state(standstill)
+def _job_line(history: JobHistory, status: JobStatus) -> JobLine:
+    standstill = status.standstill or None
+    state = status.state
     last = history.points[-1] if history.points else None
     return JobLine(
         job=history.job,
@@ -333,6 +334,9 @@ def _job_line(history: JobHistory, standing: dict[str, Standstill]) -> JobLine:
         step_s=last.step_s if last and standstill is None and state != "failed" else None,
         standing=full_text(standstill) if standstill else None,
         wall=last.wall if last else None,
+        state=state,
+        began=status.began,
+        goodput=status.goodput,
     )
 
 

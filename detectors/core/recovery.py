@@ -160,6 +160,7 @@ class RecoveryState(TypedDict):
 
     fence: int
     claimed: dict[str, str]
+    refilled: NotRequired[dict[str, str]]
     quarantined: dict[str, str]
     replaced: Any
     loops: dict[str, list[int]]
@@ -178,11 +179,36 @@ class Spares:
 
     Attributes:
         claimed: spare -> incident that uses it.
+        refilled: repaired node that is a spare now -> the spare that took its slot.
     """
 
     def __init__(self, names: tuple[str, ...]) -> None:
-        self.names = names
+        self._configured = names
         self.claimed: dict[str, str] = {}
+        self.refilled: dict[str, str] = {}
+
+    @property
+    def names(self) -> tuple[str, ...]:
+        """The nodes of the pool, in use or not."""
+        return (*self._configured, *self.refilled) if self.refilled else self._configured
+
+    def refill(self, node: str, incident: str) -> None:
+        """Make a repaired node a spare, in place of one that its incident has used up."""
+        replaced = set(self.refilled.values())
+        used = [
+            name for name, by in self.claimed.items() if by == incident and name not in replaced
+        ]
+        if used and node not in self.names:
+            self.refilled[node] = used[0]
+
+    def give_back(self, node: str) -> None:
+        """End the claim on a spare. An unused node that stood in for it leaves the pool."""
+        self.claimed.pop(node, None)
+        self.refilled = {
+            name: spare
+            for name, spare in self.refilled.items()
+            if spare != node or name in self.claimed
+        }
 
     def claim(self, incident: str, free: list[str]) -> str | None:
         """Claim the first free spare. Return None if there is none."""
@@ -766,7 +792,9 @@ class Recovery:
         )
         self.safety.unfit_spares.pop(node, None)
         if not self.moving_to(node):
-            self.spares.claimed.pop(node, None)
+            self.spares.give_back(node)
+        if self.policy.refill_spares:
+            self.spares.refill(node, incident)
         taken_out_by = [
             action.decision_id
             for action in self.actions.values()
@@ -841,6 +869,7 @@ class Recovery:
         return {
             "fence": self.fence,
             "claimed": dict(self.spares.claimed),
+            "refilled": dict(self.spares.refilled),
             "quarantined": dict(self.quarantined),
             "replaced": msgspec.to_builtins(self.replaced),
             "loops": {
@@ -861,6 +890,7 @@ class Recovery:
         """Read what `snapshot` returned. The fencing number never decreases."""
         self.fence = max(self.fence, int(state["fence"]))
         self.spares.claimed = dict(state["claimed"])
+        self.spares.refilled = dict(state.get("refilled", {}))
         self.quarantined = dict(state["quarantined"])
         self.replaced = msgspec.convert(
             state["replaced"], dict[str, tuple[int, tuple[Replace, ...]]]

@@ -1,12 +1,12 @@
-"""Bounded series for the console's charts: the work of each rank, and the gauges of GPUs."""
+"""Bounded series for the console's charts: the work of each rank, gauges and error counts."""
 
 import math
 from array import array
 from collections import deque
 from dataclasses import dataclass
-from typing import Any, Final
+from typing import Any, ClassVar, Final
 
-from outrider.signals import SignalData
+from outrider.signals import Signal, SignalData
 
 #: Size of a heat map. In a larger job, neighbouring ranks share a row.
 ROWS_MAX: Final = 64
@@ -16,6 +16,8 @@ COLUMN_SECONDS: Final = 3.0
 #: Gauges of a GPU that are drawn, and the readings kept of it.
 GAUGES: Final = ("temp_c", "power_w", "sm_mhz", "util")
 SAMPLES_MAX: Final = 120
+#: Parts of a node whose error counts are kept: 16 GPUs with 18 NVLinks each, and more.
+PARTS_MAX: Final = 400
 
 
 def finite(value: Any) -> float | None:
@@ -90,3 +92,50 @@ class GaugeSeries:
             name: [finite(value) for value in self._values[at :: len(names)]]
             for at, name in enumerate(names)
         }
+
+
+class ErrorSeries:
+    """The newest error counts of one node, a line for each GPU or port.
+
+    A line is the sum of running counters: of a GPU's ECC errors since it was made, of its NVLinks'
+    errors, or of a port's error counters.
+    """
+
+    KINDS: ClassVar = ("ecc", "nvlink", "port_counters")
+
+    def __init__(self) -> None:
+        self._parts: dict[tuple[str, str], dict[str, float]] = {}
+        self._points: dict[tuple[str, str], deque[tuple[float, float]]] = {}
+
+    def add(self, wall: float, signal: Signal) -> None:
+        """Add a reading of one of `KINDS`."""
+        data = signal.data
+        gpu = f"GPU {signal.gpu}"
+        if signal.kind == "ecc" and data.get("scope") != "volatile":
+            for kind in ("corrected", "uncorrected"):
+                self._add(wall, (f"ecc_{kind}", gpu), str(data.get("where")), [data.get(kind)])
+        elif signal.kind == "nvlink":
+            counts = [data.get(name) for name in ("crc", "replay", "recovery", "down")]
+            self._add(wall, ("nvlink", gpu), str(signal.link or data.get("link") or 0), counts)
+        elif signal.kind == "port_counters":
+            counts = [value for name, value in data.items() if not name.endswith("_s")]
+            self._add(wall, ("rdma", f"{signal.nic} {signal.port or ''}".strip()), "", counts)
+
+    def charts(self) -> dict[str, dict[str, list[tuple[float, float]]]]:
+        """Return chart -> line -> points."""
+        charts: dict[str, dict[str, list[tuple[float, float]]]] = {}
+        for (chart, line), points in sorted(self._points.items()):
+            charts.setdefault(chart, {})[line] = list(points)
+        return charts
+
+    def _add(self, wall: float, line: tuple[str, str], part: str, values: list[Any]) -> None:
+        counts = [count for count in map(finite, values) if count is not None]
+        is_new = part not in self._parts.get(line, ())
+        if not counts or (is_new and sum(map(len, self._parts.values())) >= PARTS_MAX):
+            return
+        parts = self._parts.setdefault(line, {})
+        parts[part] = sum(counts)
+        points = self._points.setdefault(line, deque(maxlen=SAMPLES_MAX))
+        if points and points[-1][0] == round(wall):
+            points.pop()
+        points.append((round(wall), sum(parts.values())))

@@ -15,7 +15,13 @@ from typing import Any
 
 import click
 
-from outrider.cli.options import DEFAULT_CONFIG, config_option, require_config, user_name
+from outrider.cli.options import (
+    DEFAULT_CONFIG,
+    config_option,
+    read_period,
+    require_config,
+    user_name,
+)
 from outrider.config.site import read_config
 from outrider.errors import OutriderError
 
@@ -24,6 +30,10 @@ CONFLICT = 409
 
 json_option = click.option("--json", "as_json", is_flag=True, help="Print JSON for programs.")
 reason_option = click.option("--reason", default="", help="Why; it is kept in the audit.")
+since_option = click.option(
+    "--since", metavar="TIME", help="From so long ago, such as 12h, or from a date."
+)
+until_option = click.option("--until", metavar="TIME", help="Up to this time.")
 limit_option = click.option(
     "--limit",
     type=click.IntRange(1, 10_000),
@@ -250,15 +260,27 @@ def status(config: Path | None, as_json: bool, wait: float) -> int:
 @json_option
 @click.option("--state", help="Only incidents in this state.")
 @limit_option
+@since_option
+@until_option
 def incidents(
-    incident: str | None, config: Path | None, as_json: bool, state: str | None, limit: int
+    incident: str | None,
+    config: Path | None,
+    as_json: bool,
+    state: str | None,
+    limit: int,
+    since: str | None = None,
+    until: str | None = None,
 ) -> int:
-    """List incidents, newest first; with the beginning of an INCIDENT's id, its history."""
+    """List incidents, newest first; with the beginning of an INCIDENT's id, its history.
+
+    With `--since` or `--until`, those that were open at some time in the period.
+    """
+    begin, end = read_period(since, until)
     client = _client(config)
     if incident:
         found = [client.get(f"/v1/incidents/{incident}")]
     else:
-        found = client.get("/v1/incidents", state=state, limit=limit)
+        found = client.get("/v1/incidents", state=state, limit=limit, since=begin, until=end)
     if as_json:
         for one in found:
             click.echo(json.dumps(one))
@@ -279,9 +301,21 @@ def incidents(
 @json_option
 @click.option("--incident", help="Only entries of this incident (the beginning of its id).")
 @limit_option
-def audit(config: Path | None, as_json: bool, incident: str | None, limit: int) -> int:
+@since_option
+@until_option
+def audit(
+    config: Path | None,
+    as_json: bool,
+    incident: str | None,
+    limit: int,
+    since: str | None = None,
+    until: str | None = None,
+) -> int:
     """Show what was done, refused, approved and delivered, by whom and why; newest first."""
-    entries = _client(config).get("/v1/audit", incident=incident, limit=limit)
+    begin, end = read_period(since, until)
+    entries = _client(config).get(
+        "/v1/audit", incident=incident, limit=limit, since=begin, until=end
+    )
     if as_json:
         for entry in entries:
             click.echo(json.dumps(entry))

@@ -7,7 +7,7 @@ again from the ledger.
 """
 
 import asyncio
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field, replace
 from typing import Any, Final, NotRequired, Protocol
 
@@ -32,10 +32,10 @@ from detectors.witness.ledger.protocol import (
     OutboxRow,
 )
 from detectors.witness.ledger_writes import LedgerWrites
-from detectors.witness.metrics import DecisionCounts, Reading, fleet_state, open_incidents
+from detectors.witness.metrics import DecisionCounts
 from detectors.witness.operator_input import Command, InForce, read_commands
 from detectors.witness.snapshot_waits import SnapshotWaits, WaitChanges, apply_changes, job_of_row
-from detectors.witness.views import read_view
+from detectors.witness.views import CouncilView, read_leader_state, read_view
 from outrider.clock import Clock
 from outrider.config.policy import Policy
 from outrider.fleet import Fleet
@@ -308,14 +308,12 @@ class Leader:
                 self.wake.set()
         self._marks.add(signal, self._records)
 
-    def readings(self) -> Iterable[Reading]:
-        """Yield the numbers for `/metrics`; only the leader shows the state of the fleet."""
-        yield from self.counts.readings()
-        if self._council_state is not None:
-            yield from open_incidents(self._records, self._fleet)
-            yield from fleet_state(
-                self._fleet, self._records, self._council_state, self._clock.monotonic()
-            )
+    def known(self) -> tuple[CouncilView, Mapping[str, IncidentRecord]] | None:
+        """Return the committed state and the incidents; None if this witness does not lead."""
+        if self._council_state is None:
+            return None
+        shown = {key: self._council_state.get(key, {}) for key in ("recovery", "standstills")}
+        return read_leader_state(msgspec.json.encode(shown)), self._records
 
     # --- the lease ---
 

@@ -1,9 +1,11 @@
 """The witness's `/metrics` page, and the leader's numbers on it."""
 
+import heapq
 from bisect import bisect_left
 from collections import Counter
-from collections.abc import Callable, Collection, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from itertools import accumulate
+from operator import itemgetter
 from typing import Any
 
 from prometheus_client import CollectorRegistry
@@ -11,15 +13,19 @@ from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Histo
 from prometheus_client.exposition import choose_encoder
 from prometheus_client.metrics_core import Metric as Family
 
-from detectors.core.council import CouncilState
 from detectors.witness.incident_record import IncidentRecord
+from detectors.witness.node_states import STATES, NodeStates
+from detectors.witness.recent_state import RecentState
+from detectors.witness.views import CouncilView, JobStatus, Training
 from outrider import __version__
 from outrider.fleet import Fleet, leaf_of
-from outrider.incidents import CONFIRMED, Action, Decision, IncidentChange, State
+from outrider.incidents import CONFIRMED, Action, Decision, IncidentChange
 from outrider.metrics import INCIDENT_LABELS, METRICS
 
 #: One reading: metric, label values, value.
 Reading = tuple[str, tuple[str, ...], float]
+#: Most series of a metric by node: a page is made in the event loop.
+NODES_MAX = 2_000
 #: Incidents by id.
 Records = Mapping[str, IncidentRecord]
 
@@ -180,46 +186,41 @@ def _label_values(labels: Mapping[str, Any]) -> tuple[str, ...]:
 
 
 def fleet_state(
-    fleet: Fleet, records: Records, council: CouncilState, now: float
+    fleet: Fleet, states: NodeStates, council: CouncilView, now: float
 ) -> Iterable[Reading]:
-    """Yield nodes by state, free spares and brakes.
-
-    Args:
-        council: the council's stored state.
-        now: the ledger's clock, seconds.
-    """
-    recovery = council["recovery"]
-    guard = recovery["guard"]
-    quarantined = set(recovery["quarantined"])
-    maintained = {name for name, on in guard["maintenance"].items() if on}
-    unfit = set(recovery["safety"]["unfit_spares"])
-    free = set(fleet.spares) - set(recovery["claimed"]) - quarantined - unfit
-    #: A node is counted in the first state that applies.
-    members = {
-        "quarantined": quarantined,
-        "lost": _nodes(records, CONFIRMED),
-        "maintenance": maintained,
-        "suspect": _nodes(records, (State.SUSPECTED,)),
-        "spare": free,
-    }
-    counts: Counter[str] = Counter(dict.fromkeys(("healthy", *members), 0))
-    for node in fleet.nodes:
-        state = next((name for name, nodes in members.items() if node.node in nodes), "healthy")
-        counts[state] += 1
-    for state, count in counts.items():
-        yield "outrider_nodes", (state,), float(count)
-    yield "outrider_spares_free", (), float(len(free))
-    yield "outrider_brake", ("mass",), float((guard["hold_until"] or 0.0) > now)
-    yield "outrider_brake", ("blind",), float(guard["blind"])
-    yield "outrider_brake", ("paused",), float(guard["paused"])
+    """Yield nodes by state, free spares and brakes. `now`: the ledger's clock, seconds."""
+    counts = Counter(states.of(node.node) for node in fleet.nodes)
+    for state in STATES:
+        yield "outrider_nodes", (state,), float(counts[state])
+    yield "outrider_spares_free", (), float(len(states.free_spares()))
+    guard = council.recovery.guard
+    yield "outrider_brake", ("mass",), float((guard.hold_until or 0.0) > now)
+    yield "outrider_brake", ("blind",), float(guard.blind)
+    yield "outrider_brake", ("paused",), float(guard.paused)
 
 
-def _nodes(records: Records, states: Collection[State]) -> set[str]:
-    """Return the nodes that incidents in these states are about, other than faults of a job."""
-    return {
-        str(record.subject.node)
+def job_state(
+    jobs: Mapping[str, JobStatus], recent: RecentState, records: Records
+) -> Iterable[Reading]:
+    """Yield whether training runs, and each job's goodput, time-outs and loader stalls."""
+    training = Training.of(jobs.values())
+    yield "outrider_training_gpus", ("running",), float(training.gpus_running)
+    yield "outrider_training_gpus", ("idle",), float(training.gpus_idle)
+    stalls = Counter(
+        record.subject.job
         for record in records.values()
-        if record.state in states
-        and record.subject.node is not None
-        and not record.fault.startswith("job.")
-    }
+        if record.fault == "job.dataloader_stall" and "confirmed" in record.times
+    )
+    for name, job in jobs.items():
+        if job.goodput is not None:
+            yield "outrider_training_goodput_ratio", (name,), job.goodput
+        yield "outrider_training_loader_stalls", (name,), float(stalls[name])
+        for node, count in recent.jobs[name].timeouts.most_common(NODES_MAX):
+            yield "outrider_training_collective_timeouts_total", (name, node), float(count)
+
+
+def heartbeat_ages(recent: RecentState) -> Iterable[Reading]:
+    """Yield the age of nodes' newest heartbeats; in a large fleet, of those with the oldest."""
+    now = recent.now()
+    for node, heard in heapq.nsmallest(NODES_MAX, recent.heard.items(), key=itemgetter(1)):
+        yield "outrider_heartbeat_age_seconds", (node,), round(now - heard, 2)

@@ -5,8 +5,8 @@ and every part is bounded.
 """
 
 import math
-from collections import OrderedDict, deque
-from collections.abc import Container, Mapping
+from collections import Counter, OrderedDict, deque
+from collections.abc import Callable, Container, Mapping
 from dataclasses import dataclass, field
 from itertools import islice
 from typing import Any, Final
@@ -14,7 +14,7 @@ from typing import Any, Final
 import msgspec
 
 from detectors.core.table_shares import eviction_candidates
-from detectors.witness.chart_data import GaugeSeries, RankWork, finite
+from detectors.witness.chart_data import ErrorSeries, GaugeSeries, RankWork, finite
 from detectors.witness.job_membership import RANK_SOURCES
 from detectors.witness.views import JobStatus
 from outrider.clock import Clock
@@ -95,6 +95,7 @@ class JobHistory:
 
     Attributes:
         source: who described the job: `site` (the configuration), else the signal's source.
+        timeouts: node -> time-outs of collectives that its ranks reported.
         shed: number of points that were thinned out.
         exits: rank -> exit code in this attempt.
         ended_t: when the last rank ended; None: some are running.
@@ -117,6 +118,7 @@ class JobHistory:
     work: RankWork = field(default_factory=RankWork)
     marks: deque[JobMark] = field(default_factory=lambda: deque(maxlen=MARKS_MAX))
     exits: dict[int, Any] = field(default_factory=dict)
+    timeouts: Counter[str] = field(default_factory=Counter)
     ended_t: float | None = None
     heard_t: float = -math.inf
     unheard_since: float | None = None
@@ -174,6 +176,7 @@ class RecentState:
         heard: node -> time of its newest heartbeat, on the clock of `now`.
         jobs: histories by name, the job heard last at the end.
         started_t: since when this witness listens.
+        on_step: called once for each finished step of a job.
     """
 
     def __init__(self, fleet: Fleet, clock: Clock) -> None:
@@ -183,6 +186,7 @@ class RecentState:
         self.jobs: OrderedDict[str, JobHistory] = OrderedDict()
         for job in fleet.jobs:
             self.jobs[job.job] = JobHistory(job.job, job.attempt, job.launch, job.slots)
+        self.on_step: Callable[[JobHistory, StepPoint], None] = lambda history, point: None
         self._clock = clock
         #: Dropped for want of room: jobs for `pop_ended`, and when a running one was last.
         self._evicted: deque[str] = deque(maxlen=JOBS_MAX)
@@ -195,6 +199,8 @@ class RecentState:
         self._readings_count = 0
         #: Node -> GPU -> its recent gauges.
         self.gauges: dict[str, dict[int, GaugeSeries]] = {}
+        #: Node -> its recent error counts.
+        self.errors: dict[str, ErrorSeries] = {}
         self._watched: OrderedDict[str, None] = OrderedDict()
 
     def now(self) -> float:
@@ -229,6 +235,12 @@ class RecentState:
             self._add_reading(signal)
         elif signal.node is not None or signal.switch is not None:
             self._events.append((self._clock.wall(), signal))
+            if signal.kind == "collective_timeout" and signal.node in self._known:
+                self._count_timeout(signal)
+
+    def _count_timeout(self, signal: Signal) -> None:
+        if (history := self.jobs.get(signal.job or "")) is not None:
+            history.timeouts[str(signal.node)] += 1
 
     # --- jobs ---
 
@@ -255,6 +267,12 @@ class RecentState:
             )
             for history in self.listed()
         }
+
+    def busy_spares(self) -> set[str]:
+        """Return the spares of the configuration on which a job runs."""
+        spares = set(self.fleet.spares)
+        running = (one for one in self.jobs.values() if spares and one.state == "running")
+        return {node for one in running for node, _ in one.slots if node in spares}
 
     def is_running(self, job: str) -> bool:
         """Return whether running ranks of a job send signals to this witness."""
@@ -426,6 +444,7 @@ class RecentState:
         history.step = step
         history.phase = "train"
         history.points.append(StepPoint(wall, step, loss, finite(signal.data.get("step_s"))))
+        self.on_step(history, history.points[-1])
         if len(history.points) > POINTS_MAX:
             half = POINTS_MAX // 2
             history.points[:half] = history.points[:half:2]
@@ -459,12 +478,17 @@ class RecentState:
         Returns:
             (seconds since 1970, signal) pairs.
         """
+        if not self._is_charted(node):
+            for wall, signal in self._readings.get(node, {}).values():
+                if signal.kind in ErrorSeries.KINDS:
+                    self._add_errors(wall, signal)
         self._watched[node] = None
         self._watched.move_to_end(node)
         if len(self._watched) > WATCHED_MAX:
             oldest, _ = self._watched.popitem(last=False)
             if not self._is_charted(oldest):
                 self.gauges.pop(oldest, None)
+                self.errors.pop(oldest, None)
         return list(self._readings.get(node, {}).values())
 
     def events(self, node: str, limit: int = 50) -> list[tuple[float, Signal]]:
@@ -480,6 +504,9 @@ class RecentState:
     def _is_charted(self, node: str) -> bool:
         return len(self._known) <= CHARTED_NODES_MAX or node in self._watched
 
+    def _add_errors(self, wall: float, signal: Signal) -> None:
+        self.errors.setdefault(str(signal.node), ErrorSeries()).add(wall, signal)
+
     def _add_reading(self, signal: Signal) -> None:
         if signal.node is None or signal.node not in self._known:
             return
@@ -487,6 +514,8 @@ class RecentState:
         if gpu is not None and 0 <= gpu < CHARTED_GPUS_MAX and self._is_charted(signal.node):
             series = self.gauges.setdefault(signal.node, {}).setdefault(gpu, GaugeSeries())
             series.add(self._clock.wall(), signal.data)
+        if signal.kind in ErrorSeries.KINDS and self._is_charted(signal.node):
+            self._add_errors(self._clock.wall(), signal)
         readings = self._readings.setdefault(signal.node, {})
         part = (signal.nic, signal.port, signal.mount) if signal.gpu is None else signal.gpu
         place = (signal.kind, part)

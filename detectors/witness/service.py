@@ -24,10 +24,11 @@ from msgspec.structs import replace
 
 from detectors.core.council import Council
 from detectors.core.engine import Engine
-from detectors.witness.api import agents, enrollment, operators, teams
+from detectors.witness.api import agents, enrollment, operators, reports, teams
 from detectors.witness.api.server import Access, Pages, serve
 from detectors.witness.engine_memory_files import EngineMemoryFiles
 from detectors.witness.engine_runner import EngineRunner
+from detectors.witness.history.recorder import HistoryRecorder
 from detectors.witness.journal import AcknowledgedStore, Journal
 from detectors.witness.journal_retention import JournalRetention
 from detectors.witness.kept_commands import KeptCommands
@@ -41,8 +42,16 @@ from detectors.witness.ledger.protocol import (
     StoredIncident,
     encode_body,
 )
-from detectors.witness.metrics import Metrics, Reading
+from detectors.witness.metrics import (
+    Metrics,
+    Reading,
+    fleet_state,
+    heartbeat_ages,
+    job_state,
+    open_incidents,
+)
 from detectors.witness.node_rights import NodeRights
+from detectors.witness.node_states import Incident, NodeStates
 from detectors.witness.operator_input import MOVED, RELEASED, REVOKED
 from detectors.witness.order_board import OrderBoard
 from detectors.witness.power import PowerProbes
@@ -53,6 +62,7 @@ from detectors.witness.views import (
     CouncilView,
     OutOfService,
     SiteStatus,
+    Training,
     WitnessStatus,
     read_leader_state,
     read_view,
@@ -285,7 +295,14 @@ class Witness:
             policy,
         )
         self.recent_state = RecentState(fleet, self.clock)
-        self.engine.listeners += [self.leader.on_signal, self.recent_state.on_signal]
+        self.history = HistoryRecorder(
+            self.recent_state, self.clock, kept.with_name("history"), self.section.history_days
+        )
+        self.engine.listeners += [
+            self.leader.on_signal,
+            self.recent_state.on_signal,
+            self.history.on_signal,
+        ]
         self.intake = agents.SignalIntake(self.section.nodes_max)
         self.rights = NodeRights(
             self.engine.jobs, self.recent_state.is_silent, self.recent_state.is_gone
@@ -303,6 +320,7 @@ class Witness:
             self.ledger,
             self.status,
             self.recent_state,
+            self.history,
         )
         self.order_board = OrderBoard(self.ledger)
         self.receiver: HeartbeatReceiver | None = None
@@ -326,11 +344,13 @@ class Witness:
             OutriderError: a port or the ledger is not available.
         """
         mark_format(Path(self.section.state_dir) / self.member.name)
+        self.history.recall()
         async with contextlib.AsyncExitStack() as stack:
             await self.ledger.open()
             stack.push_async_callback(self.ledger.close)
             stack.push_async_callback(self.journal.close)
             stack.push_async_callback(self.power.close)
+            stack.push_async_callback(self.history.close)
             await self._recall()
             await self._listen(stack)
             self.recent_state.started_t = self.clock.monotonic()
@@ -344,6 +364,7 @@ class Witness:
                 self.journal.run,
                 self.retention.run,
                 self.memory.run,
+                self.history.run,
             )
             async with asyncio.TaskGroup() as group:
                 for part in parts:
@@ -424,6 +445,7 @@ class Witness:
             self.routine,
         )
         operators.add_routes(self.pages, metrics, self._fleet, self._policy)
+        reports.add_routes(self.pages)
         account = self.config.get(SecuritySection).enroll_account
         if account and self.node_keys is not None:
             enrollment.add_route(self.pages, self.node_keys, account)
@@ -484,7 +506,7 @@ class Witness:
         now = self.clock.monotonic()
         if now >= self._standing_due:
             council = read_leader_state((await self.ledger.leader_state()).council)
-            self._standing = council.awaited(now)
+            self._standing = self.history.standing = council.awaited(now)
             self._standing_due = now + STANDING_SECONDS
         for job in self.recent_state.pop_ended(self._standing):
             over = self.engine.forget_job(job)
@@ -576,10 +598,12 @@ class Witness:
         """Return what `outrider status --json` shows."""
         incidents = await self.ledger.incidents()
         controls = await self.ledger.controls()
-        open_incidents = [one for one in incidents if one.state in OPEN]
+        still_open = [one for one in incidents if one.state in OPEN]
         leader = await self.ledger.holder("leader")
         council = read_leader_state((await self.ledger.leader_state()).council)
         standing = council.standing(self.clock.monotonic(), self.clock.wall())
+        jobs = self.history.job_states(standing)
+        states = self._node_states((one.view() for one in still_open), council)
         refused = self.pages.refused
         if self.receiver is not None:
             refused = self.receiver.refused + refused + self.rights.refused
@@ -594,12 +618,13 @@ class Witness:
             witnesses={name: WitnessStatus(up=self.peers.get(name)) for name in self.names},
             warnings=[*self.warnings(leader), *_disabled_targets(controls)],
             nodes=len(self._fleet.nodes),
-            spares=list(self._fleet.spares),
-            jobs=self.recent_state.job_states(standing),
+            spares=states.free_spares(),
+            jobs=jobs,
+            training=Training.of(jobs.values()),
             incidents=dict(Counter(one.state for one in incidents)),
             open=[
                 operators.with_approval(one, self._policy)
-                for one in open_incidents[:STATUS_INCIDENTS_MAX]
+                for one in still_open[:STATUS_INCIDENTS_MAX]
             ],
             paused=any(control.kind == "pause" for control in controls),
             maintenance=[control.key for control in controls if control.kind == "maintenance"],
@@ -652,6 +677,8 @@ class Witness:
             found.append(f"acknowledged signals are not kept on disk: {self.store.error}")
         if self.commands.error:
             found.append(f"pause and revocations are not kept on disk: {self.commands.error}")
+        if self.history.error:
+            found.append(f"the history for reports is not written: {self.history.error}")
         if self.leader.refusal:
             found.append(f"this witness cannot lead: {self.leader.refusal}")
         found += self.ledger.warnings()
@@ -682,8 +709,29 @@ class Witness:
             yield "outrider_heartbeats_total", ("forged",), float(forged)
         for verdict, count in self.engine.verdicts.items():
             yield "outrider_votes_total", (verdict,), float(count)
-        yield from self.leader.readings()
+        yield from self.leader.counts.readings()
+        yield from self._site_readings()
         yield from certificate_metrics("witness", self.tls)
+
+    def _site_readings(self) -> Iterable[Reading]:
+        """Yield the state of nodes and jobs, if this witness leads."""
+        if (known := self.leader.known()) is None:
+            return
+        council, records = known
+        now = self.clock.monotonic()
+        jobs = self.history.job_states(council.standing(now, self.clock.wall()))
+        yield from open_incidents(records, self._fleet)
+        yield from fleet_state(
+            self._fleet, self._node_states(records.values(), council), council, now
+        )
+        yield from job_state(jobs, self.recent_state, records)
+        yield from heartbeat_ages(self.recent_state)
+
+    def _node_states(self, incidents: Iterable[Incident], council: CouncilView) -> NodeStates:
+        recent = self.recent_state
+        return NodeStates(
+            self._fleet, incidents, council, recent.heard, recent.now(), recent.busy_spares()
+        )
 
 
 def _member(config: Config, name: str) -> Member:

@@ -16,6 +16,7 @@ from detectors.witness.views import (
     JobStatus,
     OutOfService,
     StatusView,
+    Training,
 )
 from outrider.cli.plurals import counted
 from outrider.cli.terminal import Terminal
@@ -53,6 +54,8 @@ def print_status(status: StatusView) -> None:
     mode = Text(status.mode, style="bold green" if status.mode == "act" else "bold yellow")
     paused = "- PAUSED" if status.paused else ""
     console.print("site", Text(status.site, style="bold"), "in mode", mode, paused)
+    if status.jobs:
+        console.print(_training_text(Training.of(status.jobs.values())))
     witnesses = Table("witness", "up", "leader", box=None)
     for name, seen in status.witnesses.items():
         up = {True: "yes", False: "no", None: "unknown"}[seen.up]
@@ -61,11 +64,15 @@ def print_status(status: StatusView) -> None:
     console.print(witnesses)
     deliverer = "up" if status.deliverer else "down"
     spares = ", ".join(status.spares) or "none"
-    console.print(Text(f"{counted(status.nodes, 'node')}, spares {spares}, deliverer {deliverer}"))
+    console.print(
+        Text(f"{counted(status.nodes, 'node')}, free spares {spares}, deliverer {deliverer}")
+    )
     for job, line in status.jobs.items():
         text = (
             f"job {job}: attempt {line.attempt}, {counted(line.ranks, 'rank')}, {_job_state(line)}"
         )
+        if line.goodput is not None:
+            text += f", goodput {100 * line.goodput:.1f} %"
         console.print(Text(plain(text)))
         if line.standstill is not UNSET:
             console.print(Text(f"    {plain(full_text(line.standstill))}", style="bold red"))
@@ -82,6 +89,21 @@ def print_status(status: StatusView) -> None:
         console.print("no open incident", style="green")
     for warning in status.warnings:
         console.print(Text(f"warning: {plain(warning)}", style="yellow"))
+
+
+def _training_text(training: Training) -> Text:
+    text = "training: " + (
+        f"{counted(training.jobs_running, 'job')} on {counted(training.gpus_running, 'GPU')}"
+        if training.jobs_running
+        else "no job"
+    )
+    if training.jobs_idle:
+        text += (
+            f"; {counted(training.gpus_idle, 'GPU')} idle in {counted(training.jobs_idle, 'job')}"
+        )
+    if training.jobs_unknown:
+        text += f"; {counted(training.jobs_unknown, 'job')} not heard"
+    return Text(text, style="bold red" if training.jobs_idle else "bold")
 
 
 def _quarantine_text(nodes: list[str], cause: OutOfService) -> str:

@@ -134,6 +134,8 @@ class JobStatus(msgspec.Struct, frozen=True, kw_only=True):
         spares: nodes that wait in its allocation.
         state: `running`, `standing`, `restarting`, `ended`, `failed` or `unknown`.
         standstill: since when it stands, why, and what helps; absent: it does not.
+        began: when its run was first seen, seconds since 1970.
+        goodput: share of its GPU time since then that was training; None: it reports no steps.
     """
 
     attempt: int = 1
@@ -143,6 +145,37 @@ class JobStatus(msgspec.Struct, frozen=True, kw_only=True):
     heard_s: float | None = None
     spares: tuple[str, ...] = ()
     standstill: Standstill | UnsetType = UNSET
+    began: float | None = None
+    goodput: float | None = None
+
+
+class Training(msgspec.Struct, frozen=True, kw_only=True):
+    """Whether training runs: jobs and their GPUs. `idle`: in jobs that stand or restart."""
+
+    jobs_running: int = 0
+    jobs_idle: int = 0
+    jobs_unknown: int = 0
+    gpus_running: int = 0
+    gpus_idle: int = 0
+
+    @staticmethod
+    def of(jobs: Iterable[JobStatus]) -> "Training":
+        """Count jobs. One that has failed is idle while it waits to be started again."""
+        running, idle, unknown = [], [], 0
+        for job in jobs:
+            if job.state == "running":
+                running.append(job.ranks or 0)
+            elif job.standstill is not UNSET and job.state != "ended":
+                idle.append(job.ranks or 0)
+            else:
+                unknown += job.state == "unknown"
+        return Training(
+            jobs_running=len(running),
+            jobs_idle=len(idle),
+            jobs_unknown=unknown,
+            gpus_running=sum(running),
+            gpus_idle=sum(idle),
+        )
 
 
 class JobLine(msgspec.Struct, frozen=True, kw_only=True):
@@ -153,6 +186,7 @@ class JobLine(msgspec.Struct, frozen=True, kw_only=True):
         step_s: duration of the last reported step; `wall`: when it was reported, since 1970.
         phase: of a job that does not run, its state as in `JobStatus`; it has no `step_s` then.
         standing: since when it stands, why, and what helps, as text; None: it does not.
+        state, began, goodput: as in `JobStatus`.
     """
 
     job: str
@@ -165,6 +199,9 @@ class JobLine(msgspec.Struct, frozen=True, kw_only=True):
     step_s: float | None = None
     wall: float | None = None
     standing: str | None = None
+    state: str = "unknown"
+    began: float | None = None
+    goodput: float | None = None
 
 
 class OutOfService(msgspec.Struct, frozen=True, kw_only=True):
@@ -198,6 +235,7 @@ class SiteStatus(msgspec.Struct, frozen=True, kw_only=True):
 
     Attributes:
         leader: name of the leading witness, `term` its term.
+        spares: those that are free.
         incidents: state -> number of incidents.
         open: JSON of the open incidents; the console has its own list.
         heartbeats, refused, signals: received by this witness since its start.
@@ -216,6 +254,7 @@ class SiteStatus(msgspec.Struct, frozen=True, kw_only=True):
     nodes: int = 0
     spares: list[str] = []
     jobs: dict[str, JobStatus] = {}
+    training: Training = Training()
     incidents: dict[str, int] = {}
     open: list[msgspec.Raw] | UnsetType = UNSET
     paused: bool = False
@@ -245,15 +284,18 @@ class _Guard(msgspec.Struct):
     maintenance: dict[str, bool] = {}
     hold_until: float | None = None
     blind: bool = False
+    paused: bool = False
 
 
 class _Safety(msgspec.Struct):
     approvals: dict[str, float] = {}
+    unfit_spares: list[str] = []
 
 
 class _Recovery(msgspec.Struct):
     quarantined: dict[str, str] = {}
     claimed: dict[str, str] = {}
+    refilled: dict[str, str] = {}
     restarts: dict[str, NewestRestart] = {}
     guard: _Guard = msgspec.field(default_factory=_Guard)
     safety: _Safety = msgspec.field(default_factory=_Safety)

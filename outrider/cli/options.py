@@ -2,12 +2,14 @@
 
 import getpass
 import os
+import time
 from pathlib import Path
 from typing import Final
 
 import click
 
 from outrider.errors import InputError
+from outrider.time_spans import moment
 
 #: The configuration file in the current folder that is used by default.
 DEFAULT_CONFIG: Final = "outrider.toml"
@@ -53,6 +55,15 @@ def require_config(config: Path | None) -> Path:
     if config is None:
         raise InputError(NO_SETTINGS)
     return config
+
+
+def read_period(since: str | None, until: str | None) -> tuple[float | None, float | None]:
+    """Return the Unix times of `--since` and `--until`. Raises InputError."""
+    now = time.time()
+    begin, end = (None if text is None else moment(text, now) for text in (since, until))
+    if begin is not None and begin >= (now if end is None else end):
+        raise InputError(f"{since} is not before {until or 'now'}", key="--since")
+    return begin, end
 
 
 def user_name() -> str:

@@ -88,6 +88,7 @@ GROUPS: Final[dict[str, dict[str, str]]] = {
     },
     "Operate": {
         "status, top": "Show the state of the cluster, once or live",
+        "report": "Sum up a week: goodput, losses, repairs",
         "incidents": "List incidents, or show one with its evidence",
         "ack, approve": "Acknowledge an incident; approve its actions",
         "maintenance": "Take no action for a node or job for a while",
@@ -100,8 +101,7 @@ GROUPS: Final[dict[str, dict[str, str]]] = {
         "enroll, deliver": "Issue node credentials; send webhooks, alerts",
     },
     "Plan and test": {
-        "replay": "Run a recorded trace through the detector",
-        "simulate": "Measure detection and ETTR on a virtual fleet",
+        "replay, simulate": "Run the detector on a trace or a virtual fleet",
         "drill, plan": "Break a real job; compute MTBF and spares",
     },
     "Files": {

@@ -96,6 +96,8 @@ class PolicySection(DetectionSection, frozen=True, kw_only=True, forbid_unknown_
     switch_actions_per_hour: int = 12
     #: Whether to refuse to drain a node that still works while no spare is free.
     drain_needs_spare: bool = True
+    #: Whether a node becomes a spare when it is released, in place of the spare that took its slot.
+    refill_spares: bool = False
     #: A node that was taken out of service this many times within `lemon_days` is no longer used as
     #: a spare, even after a release. 0: no limit.
     lemon_count: int = 3

@@ -125,6 +125,9 @@ class WitnessSection(Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
     #: Hours for which the journal is kept. What led to a confirmed incident is kept as long as the
     #: ledger has the incident, in up to `journal_bytes_max`. More than 0.
     journal_hours: float = 48.0
+    #: Days for which the time of jobs and the logs of nodes are kept for `outrider report`. More
+    #: than 0.
+    history_days: float = 92.0
     #: Number of senders for which repeated signals are detected. Each takes about 200 bytes.
     nodes_max: int = 65_536
     #: Seconds between two checks whether the witness itself was stalled. Range: 0.01 to 1.
@@ -137,6 +140,8 @@ class WitnessSection(Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
         names = [member.name for member in self.members]
         if len(set(names)) != len(names):
             raise ValueError("members: two witnesses have the same name")
+        if not self.history_days > 0:
+            raise ValueError("history_days must be more than 0")
         if not self.journal_hours > 0:
             raise ValueError("journal_hours must be more than 0")
         if not 0.01 <= self.tick_seconds <= 1.0 or self.stall_seconds < 2 * self.tick_seconds:

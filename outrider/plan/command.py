@@ -15,7 +15,8 @@ from outrider.cli.terminal import Terminal
 from outrider.config.plan import PlanSection
 from outrider.config.site import read_config
 from outrider.errors import InputError, MissingExtraError
-from outrider.plan.calculation import FleetFigures, FleetPlan, figures, make_plan
+from outrider.plan.calculation import RATES, FleetFigures, FleetPlan, figures, make_plan
+from outrider.plan.history import plan_from_history, read_history
 
 #: Days for which survival is shown, beside the one of the options.
 SURVIVAL_DAYS = (1 / 24, 1.0, 7.0, 30.0)
@@ -61,10 +62,23 @@ PICTURE_FORMATS = (".png", ".svg", ".pdf")
 @click.option(
     "--step-seconds", type=float, help="Time of a step; shows ETTR with a snapshot at each failure."
 )
+@click.option(
+    "--history",
+    type=click.Path(dir_okay=False, path_type=Path),
+    help="Rate, repair time and spares from the site's past: `outrider report --json`, or CSV.",
+)
+@click.option("--history-nodes", type=float, help="Nodes of the fleet in a history in CSV.")
 @click.option("--plot", type=click.Path(path_type=Path), help="Write a picture (.png, .svg, .pdf).")
 @config_option
 @click.option("--json", "as_json", is_flag=True, help="Print one JSON object.")
-def plan(plot: Path | None, config: Path | None, as_json: bool, **options: Any) -> int:
+def plan(
+    plot: Path | None,
+    config: Path | None,
+    as_json: bool,
+    history: Path | None = None,
+    history_nodes: float | None = None,
+    **options: Any,
+) -> int:
     """Compute MTBF, snapshot interval, overhead, availability, ETTR and spares for a fleet.
 
     The section [plan] of the configuration gives the defaults.
@@ -74,8 +88,16 @@ def plan(plot: Path | None, config: Path | None, as_json: bool, **options: Any) 
     `save_overhead` + `lost_overhead`. `availability` = MTBF / (MTBF + restart + detection); `ettr`
     is Meta's E[ETTR] and includes restart and detection too.
     """
-    fleet_plan = make_plan(_section(config, options))
-    result = figures(fleet_plan)
+    section = _section(config, options)
+    if history is None:
+        fleet_plan = make_plan(section)
+        result = figures(fleet_plan)
+    else:
+        if given := [name for name in (*RATES, "repair_hours") if options.get(name) is not None]:
+            raise InputError(
+                f"gives that figure: leave out --{given[0].replace('_', '-')}", key="--history"
+            )
+        fleet_plan, result = plan_from_history(section, read_history(history, history_nodes))
     if plot is not None:
         write_picture(fleet_plan, plot)
     if as_json:

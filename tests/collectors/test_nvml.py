@@ -131,6 +131,21 @@ def test_names_throttle_reasons(bench: Bench) -> None:
     assert bench.page["outrider_gpu_throttled", "1", UUID[:-1] + "1", "hw_thermal"] == 1.0
 
 
+def test_reports_serial_numbers_and_versions_once_an_hour(bench: Bench) -> None:
+    (count,) = bench.of(bench.read(), "gpu_count")
+    assert count.data["gpus"][3] == {
+        "gpu": 3,
+        "uuid": UUID,
+        "pci": "0000:4b:00",
+        "serial": "1650000003",
+        "model": "NVIDIA H100 80GB HBM3",
+        "vbios": "96.00.74.00.01",
+        "driver": "570.124.06",
+    }
+    later = [bench.of(bench.read(1800.0), "gpu_count")[0] for _ in range(2)]
+    assert ["gpus" in one.data for one in later] == [False, True]
+
+
 def test_reports_xid_event_once(bench: Bench) -> None:
     bench.read()
     bench.gpus.xid(3, 79)

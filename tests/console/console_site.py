@@ -19,19 +19,20 @@ from aiohttp import web
 from support.stored_incidents import incident_write
 
 from dashboards.console.pages import StaticFiles, add_console
-from detectors.witness.api import operators
+from detectors.witness.api import operators, reports
 from detectors.witness.api.server import Access, Pages, Role, serve
 from detectors.witness.incident_record import iso
 from detectors.witness.ledger.protocol import AuditRecord, Commit, Control, IncidentWrite
 from detectors.witness.ledger.sqlite import SqliteLedger
 from detectors.witness.metrics import Histograms, Metrics
 from detectors.witness.recent_state import RecentState
-from detectors.witness.views import SiteStatus, WitnessStatus
+from detectors.witness.views import SiteStatus, Training, WitnessStatus, read_leader_state
 from outrider.clock import SystemClock
 from outrider.config.console import ConsoleSection
 from outrider.config.ledger import LedgerSection
 from outrider.config.policy import Policy
-from outrider.config.site import Config
+from outrider.config.security import SecuritySection
+from outrider.config.site import Config, SiteSection
 from outrider.config.witness import Member, WitnessSection
 from outrider.fleet import Fleet, Job, Node
 from outrider.signals import Signal
@@ -200,11 +201,21 @@ class ConsoleSite:
     async def _serve(self, place: int) -> None:
         member = self.section.members[place]
         console = ConsoleSection(reports_dir=str(self.folder / "reports"), streams_max=3)
-        config = Config({"witness": self.section, "console": console}, None)
+        config = Config(
+            {
+                "witness": self.section,
+                "console": console,
+                "site": SiteSection(name="site-a"),
+                "security": SecuritySection(),
+            },
+            None,
+        )
         access = Access({Role.VIEWER: (VIEWER,), Role.OPERATOR: (OPERATOR,), Role.AGENT: (AGENT,)})
 
         async def status() -> SiteStatus:
             controls: list[Control] = await self.ledger.controls()
+            council = read_leader_state((await self.ledger.leader_state()).council)
+            jobs = pages.history.job_states(council.standing(time.monotonic(), time.time()))
             return SiteStatus(
                 site="site-a",
                 mode=self.mode,
@@ -217,7 +228,8 @@ class ConsoleSite:
                 warnings=[],
                 nodes=len(self.fleet.nodes),
                 spares=list(self.fleet.spares),
-                jobs={},
+                jobs=jobs,
+                training=Training.of(jobs.values()),
                 incidents={},
                 paused=any(control.kind == "pause" for control in controls),
                 maintenance=[control.key for control in controls if control.kind == "maintenance"],
@@ -230,6 +242,7 @@ class ConsoleSite:
 
         pages = Pages(access, config, self.ledger, status, self.sights[place])
         operators.add_routes(pages, Metrics(list, Histograms()), self.fleet, Policy(mode=self.mode))
+        reports.add_routes(pages)
         add_console(pages)
         self.pages.append(pages)
         self._runners.append(
@@ -264,6 +277,12 @@ class ConsoleSite:
         """Mark nodes as quarantined in the leader's state."""
         memory = {"recovery": {"quarantined": dict.fromkeys(nodes, "i1")}}
         self.do(self._commit((), json.dumps(memory).encode()))
+
+    def stand(self, job: str, attempt: int) -> None:
+        """Mark a job as standing in the leader's state."""
+        shown = {"job": job, "attempt": attempt, "gpus": 128, "since": time.monotonic() - 600}
+        shown |= {"reason_code": "limit", "why": "it was restarted 5 times within an hour"}
+        self.do(self._commit((), json.dumps({"standstills": {job: {"shown": shown}}}).encode()))
 
     async def _commit(
         self, writes: tuple[IncidentWrite, ...], council: bytes | None = None

@@ -63,6 +63,12 @@ def fill(stage: ConsoleSite) -> None:
     for gpu in range(8):
         gauges = {"temp_c": 60 + gpu, "power_w": 640, "util": 99}
         stage.tell(Signal(t=1.0, kind="gpu_state", node="n00001", gpu=gpu, data=gauges))
+        counts = {"corrected": 7 * gpu, "uncorrected": int(gpu == 1), "scope": "aggregate"}
+        stage.tell(Signal(t=1.0, kind="ecc", node="n00001", gpu=gpu, data=counts))
+    stage.tell(
+        Signal(t=1.0, kind="nvlink", node="n00001", gpu=1, link=2, data={"crc": 40}),
+        Signal(t=1.0, kind="port_counters", node="n00001", nic="mlx5_0", data={"symbol_error": 9}),
+    )
     stage.tell(
         Signal(
             t=1.0,
@@ -138,6 +144,7 @@ PAGES = {
     "jobs": ("#/jobs", "llama"),
     "job": ("#/job/llama", "Snapshots and restarts"),
     "node": ("#/node/n00001", "NVRM: Xid 79"),
+    "report": ("#/report", "restart without an incident"),
     "audit": ("#/audit", "on my way"),
     "drills": ("#/drills", "1 of 1 passed"),
     "drill": ("#/drill/kill", "Settings"),
@@ -153,6 +160,7 @@ CHINESE = {
     "jobs": "llama",
     "job": "槽位",
     "node": "最近读数",
+    "report": "等待维修",
     "audit": "拒绝",
     "drills": "通过",
     "drill": "设置",
@@ -198,6 +206,37 @@ def test_pages_load_without_errors_and_are_accessible(operator: User, theme: str
         found[name] = violations(operator.browser)
     assert {name: list_ for name, list_ in found.items() if list_} == {}
     assert operator.console_errors() == []
+
+
+def test_first_page_says_whether_training_runs(operator: User, stage: ConsoleSite) -> None:
+    operator.sees("Training runs on 128 GPUs. Running jobs: 1. No GPU of a job is idle.")
+    stage.stand("llama", attempt=2)
+    operator.sees("128 GPUs are idle. Jobs that stand: 1. No job is running.")
+    operator.find(".t-bad .s-standing")
+    operator.screenshot("fleet-standing")
+
+
+def test_only_a_fault_that_stops_work_is_red(operator: User, stage: ConsoleSite) -> None:
+    stage.put(make_incident(8, fault="gpu.row_remap", response="watch"))
+    operator.go("#/incidents").find(".s-finding")
+    assert [operator.count(f".line .s-{name}") for name in ("confirmed", "fault")] == [2, 1]
+
+
+def test_a_node_has_charts_of_its_errors(operator: User) -> None:
+    operator.go("#/node/n00001")
+    for title in ("Uncorrected ECC errors", "NVLink errors", "RDMA port errors"):
+        operator.find(f"[aria-label^='{title}'] canvas")
+
+
+def test_the_audit_is_filtered_by_kind_text_and_time(operator: User, stage: ConsoleSite) -> None:
+    stage.audit({"who": "ada", "what": "ack", "wall": "2020-01-01T00:00:00.000Z"})
+    operator.go("#/audit").sees("4 found")
+    operator.find("#what option[value=ack]").click()
+    operator.sees("2 found")
+    operator.find("#range option[value='3600']").click()
+    operator.sees("1 found")
+    operator.find("#search-audit").send_keys("nothing like this")
+    assert operator.sees("0 found")
 
 
 def test_log_in_page_is_accessible_and_rejects_wrong_token(

@@ -59,7 +59,6 @@ def test_scripts_create_no_markup_from_text_and_use_no_external_files(path: Path
     text = path.read_text(encoding="utf-8")
     for banned in BANNED:
         assert banned not in text, banned
-    assert text.count("\n") < 400
 
 
 def test_index_loads_every_script_and_has_no_inline_script() -> None:

@@ -9,9 +9,9 @@ from dashboards.console.feed import (
     LETTERS,
     Holds,
     holds,
-    incident_nodes,
     state_letters,
 )
+from detectors.witness.node_states import incident_nodes
 from detectors.witness.views import (
     CouncilView,
     IncidentView,

@@ -97,6 +97,29 @@ def test_jobs_on_one_machine_get_the_same_spare() -> None:
     ]
 
 
+@pytest.mark.parametrize("refills", [False, True])
+def test_a_repaired_node_takes_the_place_of_its_spare(refills: bool) -> None:
+    driver = shared(spares=1, refill_spares=refills, brake_nodes=100)
+    driver.vote_faulty("n1")
+    report_job(driver, "A", 2, ("n0", 0), ("n9", 0))
+    driver.wait(3.0)
+    driver.command("release", "n1")
+    next_leader(driver)
+    driver.vote_faulty("n2")
+    spares = [item.to for action in driver.executed("restart") for item in action.replace]
+    assert spares == ["n9", "n1" if refills else None]
+
+
+def test_the_pool_does_not_grow_when_the_spare_is_released_too() -> None:
+    driver = shared(spares=1, refill_spares=True)
+    driver.vote_faulty("n1")
+    report_job(driver, "A", 2, ("n0", 0), ("n9", 0))
+    driver.command("release", "n1")
+    report_job(driver, "A", 2, over=True)
+    driver.command("release", "n9")
+    assert driver.council.recovery.spares.names == ("n9",)
+
+
 @pytest.mark.parametrize("over", [False, True])
 def test_spare_is_not_used_while_a_job_runs_on_it(over: bool) -> None:
     driver = shared(spares=1)

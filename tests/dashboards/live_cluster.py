@@ -10,6 +10,7 @@ import asyncio
 import contextlib
 import shutil
 import time
+import urllib.request
 from collections.abc import AsyncIterator
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -128,6 +129,17 @@ class Live:
     incidents: tuple[dict[str, Any], ...]
     ended: float
     incidents_at_end: tuple[dict[str, Any], ...]
+    site: LiveSite
+
+    def ask(self, path: str) -> Any:
+        """Return a witness's answer; of a stream, its first message."""
+        place = f"{self.site.network.hub_address()}:{self.site.ports[f'http-{WITNESSES[0]}']}"
+        token = self.site.secret("viewer").read_text().strip()
+        request = urllib.request.Request(
+            f"http://{place}{path}", headers={"Authorization": f"Bearer {token}"}
+        )
+        with urllib.request.urlopen(request, timeout=30) as answer:
+            return msgspec.json.decode(answer.readline().removeprefix(b"data: "))
 
     def at(self, expr: str) -> str:
         """Return an expression with the faulty node and the whole run as dashboard variables."""
@@ -179,7 +191,7 @@ async def live(folder: Path, shipped: Path) -> AsyncIterator[Live]:
             with prometheus(folder / "prometheus") as asked:
                 incidents = await _play(stage, site)
                 await asyncio.sleep(ROUNDS_SECONDS)
-                yield Live(asked, began, incidents, time.time(), await _incidents(stage))
+                yield Live(asked, began, incidents, time.time(), await _incidents(stage), site)
     finally:
         for node in site.emulated.values():
             node.close()

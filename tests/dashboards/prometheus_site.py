@@ -14,6 +14,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
+import msgspec
 from msgspec.structs import replace
 
 from alerts.deliverer import DelivererMetrics
@@ -24,7 +25,18 @@ from collectors.agent.metrics import JobMetrics, MetricFamily, MetricsPage, metr
 from collectors.scrape_targets import targets
 from detectors.core.council import Council
 from detectors.witness.incident_record import IncidentRecord, updated_record
-from detectors.witness.metrics import DecisionCounts, Metrics, fleet_state, open_incidents
+from detectors.witness.metrics import (
+    DecisionCounts,
+    Metrics,
+    fleet_state,
+    heartbeat_ages,
+    job_state,
+    open_incidents,
+)
+from detectors.witness.node_states import NodeStates
+from detectors.witness.recent_state import RecentState
+from detectors.witness.views import JobStatus, read_leader_state
+from outrider.clock import SystemClock
 from outrider.config.alerts import AlertsConfig
 from outrider.config.policy import Policy
 from outrider.fleet import Fleet, Node
@@ -156,17 +168,23 @@ def _samples(
 
 
 def witness_page() -> Metrics:
-    """Return the leader's page with two open incidents, actions and a brake."""
+    """Return the leader's page with open incidents, actions and a brake."""
     counts, beats = DecisionCounts(), 0
     lost = _record("node.lost", {"node": "n2"})
     records = {
         "a": _record("link.errors", {"node": "n1", "nic": "mlx5_0"}),
         "b": _record("job.hang", {"job": "j1"}),
+        "d": _record("job.loss_stagnant", {"job": "j1"}),
         "c": replace(lost, detection={"total": 2.0}, recovery={"total": 9.0}),
     }
     council = Council(FLEET, Policy(), ("w1",))
     council.recovery.guard.paused = True
-    state = council.snapshot()
+    state = read_leader_state(msgspec.json.encode(council.snapshot()))
+    recent = RecentState(FLEET, SystemClock())
+    recent.on_heartbeat(Signal(t=1.0, kind="heartbeat", node="n1"))
+    recent.on_signal(Signal(t=1.0, kind="step", job="j1", value=1))
+    recent.on_signal(Signal(t=1.0, kind="collective_timeout", job="j1", node="n1"))
+    jobs = {"j1": JobStatus(state="running", ranks=2, goodput=0.9)}
 
     def read() -> Iterator[tuple[str, tuple[str, ...], float]]:
         nonlocal beats
@@ -184,7 +202,10 @@ def witness_page() -> Metrics:
         yield "outrider_votes_total", ("faulty",), float(beats)
         yield from counts.readings()
         yield from open_incidents(records, FLEET)
-        yield from fleet_state(FLEET, records, state, 1.0)
+        states = NodeStates(FLEET, records.values(), state, recent.heard, recent.now())
+        yield from fleet_state(FLEET, states, state, 1.0)
+        yield from job_state(jobs, recent, records)
+        yield from heartbeat_ages(recent)
 
     return Metrics(read, counts.histograms)
 

@@ -38,17 +38,17 @@ ALL = list(expressions(dashboards()))
 CHOICES = list(choices(dashboards()))
 #: Panel -> why it has no data here.
 NOT_IN_THIS_RUN = {
-    "Stragglers": (
-        "the drill's job does not report the parts of its steps: on two cores they would be noise"
-    ),
-    "Compute time spread": "the same",
+    "NCCL time-outs": "the job uses gloo",
     "Agents without contact to a witness": "all witnesses are up",
     "Certificates": "the run uses no TLS",
 }
 #: Panel -> why it may have no data here.
 BY_CHANCE = {
-    "Lost time by cause": "the job is outside of training for less than a scrape at a time"
+    "Lost time by phase": "the job is outside of training for less than a scrape at a time",
+    "Findings about the training": "on a busy machine the job's pace may be found to decay",
 }
+#: Series that the job of this run does not report, in panels whose other series it does.
+NOT_REPORTED = ("outrider_job_reference_loss",)
 #: Alerts about Outrider that may fire in this run; the others must not.
 MAY_FIRE = {
     "OutriderAbsent": "before the first scrape",
@@ -87,7 +87,42 @@ def test_fault_is_confirmed_and_job_continues(run: Live) -> None:
 def test_every_expression_returns_data(run: Live, one: Expression) -> None:
     """Instant queries are evaluated at every second of the run."""
     found = bool(run.over_the_run(one.filled))
-    assert one.panel in BY_CHANCE or found != (one.panel in NOT_IN_THIS_RUN), one.filled
+    is_absent = one.panel in NOT_IN_THIS_RUN or any(name in one.expr for name in NOT_REPORTED)
+    assert one.panel in BY_CHANCE or found != is_absent, one.filled
+
+
+def test_console_status_report_and_grafana_show_the_same_figures(run: Live) -> None:
+    """The site goes on, so they are read until nothing changes between the readings."""
+
+    def panel(title: str) -> float:
+        (expr,) = (one.filled for one in ALL if one.panel == title)
+        return float(run.prometheus.ask(expr)[0]["value"][1])
+
+    def figures() -> dict[str, tuple[float, ...]]:
+        status, report = run.ask("/v1/status"), run.ask("/v1/report")
+        (job,) = run.ask("/console/api/jobs")
+        console = run.ask("/console/api/stream")
+        letters, training = console["states"], console["status"]["training"]
+        goodputs = (job["goodput"], status["jobs"]["drill"]["goodput"], report["total"]["goodput"])
+        return {
+            "goodput": (panel("Goodput (ETTR)"), *goodputs),
+            "lost": (panel("Nodes lost"), letters.count("l")),
+            "healthy": (panel("Nodes healthy"), letters.count("h")),
+            "spares": (panel("Spares free"), letters.count("p"), len(status["spares"])),
+            "idle": (panel("GPUs idle"), training["gpus_idle"], status["training"]["gpus_idle"]),
+            "running": (panel("GPUs in running jobs"), training["gpus_running"]),
+        }
+
+    deadline = time.monotonic() + 60
+    while differing := {name: one for name, one in figures().items() if max(one) - min(one) > 0.01}:
+        assert time.monotonic() < deadline, differing
+        time.sleep(1)
+    report = run.ask("/v1/report")
+    assert FAULT in {one["cause"] for one in report["causes"]}
+    assert "n2" in {one["node"] for one in report["waiting"]}
+    evidence = run.ask("/v1/report/node?name=n2")
+    assert evidence["gpus"][1]["values"]["serial"] == "1650000001"
+    assert {"xid", "ecc", "row_remap"} <= {one["kind"] for one in evidence["entries"]}
 
 
 @pytest.mark.parametrize("one", CHOICES, ids=lambda one: f"{one.board}: {one.name}")

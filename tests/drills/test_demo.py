@@ -1,6 +1,7 @@
 """The emulated fleet of `outrider up --demo`: its signals are judged as those of a real one."""
 
 import random
+import time
 from pathlib import Path
 from types import SimpleNamespace
 from typing import cast
@@ -10,11 +11,17 @@ import pytest
 
 from alerts.webhook_schema import Data
 from detectors.core.engine import Engine
+from detectors.witness.history.files import HistoryFiles
+from detectors.witness.history.report import Period, site_report
+from detectors.witness.incident_record import read_records
+from detectors.witness.ledger import make_ledger
 from drills import demo
 from drills.demo import JOBS, NODES, DemoFleet, prepare
 from outrider.config.fleet import FleetSection
+from outrider.config.ledger import LedgerSection
 from outrider.config.policy import PolicySection
 from outrider.config.site import read_config
+from outrider.config.witness import WitnessSection
 from outrider.incidents import Replace
 from outrider.signals import Signal, validate
 
@@ -37,6 +44,22 @@ def test_configuration_has_all_nodes_and_room_for_all_jobs(fleet: DemoFleet) -> 
     used = {node for job in fleet.jobs.values() for node in job.nodes}
     assert len(used) == sum(count for count, _ in JOBS.values())
     assert not used & set(section.spares)
+
+
+async def test_the_past_gives_the_report_something_to_show(fleet: DemoFleet) -> None:
+    ledger = make_ledger(fleet.config.get(LedgerSection))
+    await ledger.open()
+    try:
+        records = list(read_records(await ledger.incidents(1000)).values())
+        assert await ledger.holder("leader") is None and not await ledger.list_rows()
+    finally:
+        await ledger.close()
+    folder = Path(fleet.config.get(WitnessSection).state_dir) / "w1" / "history"
+    spells = sorted(HistoryFiles(folder).spells(0), key=lambda one: one.begin)
+    period = Period(site="demo", nodes=NODES, since=0, until=time.time(), records=records)
+    report = site_report(period, spells, lambda job: None)
+    assert {one.name for one in report.jobs} == set(JOBS) and report.offenders
+    assert report.total.interruptions == report.incidents > 20
 
 
 @pytest.mark.parametrize("fault", EXPECTED)

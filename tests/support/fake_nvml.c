@@ -124,6 +124,18 @@ int nvmlDeviceGetSerial(Gpu *gpu, char *out, unsigned size) {
     snprintf(out, size, "165000%04d", gpu->index);
     return code;
 }
+int nvmlDeviceGetName(Gpu *gpu, char *out, unsigned size) {
+    snprintf(out, size, "NVIDIA H100 80GB HBM3");
+    return state(gpu);
+}
+int nvmlDeviceGetVbiosVersion(Gpu *gpu, char *out, unsigned size) {
+    snprintf(out, size, "96.00.74.00.01");
+    return state(gpu);
+}
+int nvmlSystemGetDriverVersion(char *out, unsigned size) {
+    snprintf(out, size, "570.124.06");
+    return OK;
+}
 typedef struct {
     char old_id[16];
     unsigned domain, bus, device, pci_device, pci_subsystem;

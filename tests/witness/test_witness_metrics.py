@@ -1,10 +1,13 @@
 """The leader's metrics: one series for each subject, each node in one state."""
 
+import msgspec
 import pytest
 from witness_doubles import FLEET, record
 
 from detectors.core.council import Council
 from detectors.witness.metrics import DecisionCounts, fleet_state, open_incidents, refusal_code
+from detectors.witness.node_states import NodeStates
+from detectors.witness.views import read_leader_state
 from outrider.config.policy import Policy
 from outrider.fleet import Fleet, Node
 from outrider.incidents import Action, NodeTarget, State
@@ -53,6 +56,26 @@ def test_a_job_has_the_incidents_of_its_nodes() -> None:
     ] == [("job.hang", "j1"), ("node.lost", "j1"), ("node.lost", "j2")]
 
 
+def state_of(council, records, heard=("n1", "n2", "n3"), busy=()):
+    view = read_leader_state(msgspec.json.encode(council.snapshot()))
+    states = NodeStates(FLEET, records.values(), view, dict.fromkeys(heard, 10.0), 10.0, busy)
+    return {(name, labels): value for name, labels, value in fleet_state(FLEET, states, view, 10.0)}
+
+
+def test_a_working_node_with_a_fault_is_not_lost() -> None:
+    found = state_of(Council(FLEET, Policy(), ("w1",)), {"a": record(response="page")})
+    assert (found["outrider_nodes", ("lost",)], found["outrider_nodes", ("fault",)]) == (0, 1)
+
+
+def test_a_spare_that_is_silent_busy_or_unfit_is_not_free() -> None:
+    council = Council(FLEET, Policy(), ("w1",))
+    assert state_of(council, {})["outrider_spares_free", ()] == 1
+    assert state_of(council, {}, heard=("n1", "n2"))["outrider_spares_free", ()] == 0
+    assert state_of(council, {}, busy={"n3"})["outrider_spares_free", ()] == 0
+    council.recovery.safety.unfit_spares = {"n3": None}
+    assert state_of(council, {})["outrider_spares_free", ()] == 0
+
+
 def test_every_node_is_in_one_state() -> None:
     records = {
         "a": record(state=State.SUSPECTED),
@@ -65,20 +88,12 @@ def test_every_node_is_in_one_state() -> None:
     council.recovery.spares.claimed = {"n3": "b"}
     council.recovery.guard.hold_until = 20.0
     council.recovery.guard.paused = True
-    state = council.snapshot()
-    found = {
-        (name, labels): value for name, labels, value in fleet_state(FLEET, records, state, 10.0)
-    }
+    found = state_of(council, records)
     assert {
-        labels[0]: value for (name, labels), value in found.items() if name == "outrider_nodes"
-    } == {
-        "healthy": 1.0,
-        "suspect": 1.0,
-        "lost": 0.0,
-        "quarantined": 1.0,
-        "maintenance": 0.0,
-        "spare": 0.0,
-    }
+        labels[0]: value
+        for (name, labels), value in found.items()
+        if name == "outrider_nodes" and value
+    } == {"healthy": 1.0, "suspect": 1.0, "quarantined": 1.0}
     assert found["outrider_spares_free", ()] == 0.0
     assert [found["outrider_brake", (name,)] for name in ("mass", "blind", "paused")] == [
         1.0,
@@ -88,8 +103,7 @@ def test_every_node_is_in_one_state() -> None:
 
 
 def test_fleet_state_is_complete_before_the_first_commit() -> None:
-    state = Council(FLEET, Policy(), ("w1",)).snapshot()
-    found = {(name, labels): value for name, labels, value in fleet_state(FLEET, {}, state, 10.0)}
+    found = state_of(Council(FLEET, Policy(), ("w1",)), {})
     assert (found["outrider_nodes", ("healthy",)], found["outrider_nodes", ("spare",)]) == (
         2.0,
         1.0,

@@ -6,6 +6,7 @@ import { FleetPage } from "./fleet.js";
 import { IncidentPage, IncidentsPage } from "./incidents.js";
 import { JobPage, JobsPage } from "./jobs.js";
 import { DrillPage, DrillsPage } from "./drills.js";
+import { ReportPage } from "./report.js";
 import { NodePage } from "./node.js";
 import { AuditPage, OutriderPage } from "./outrider.js";
 import { span, text } from "./ui.js";
@@ -14,7 +15,7 @@ import { span, text } from "./ui.js";
 const PAGES = {
   "": [FleetPage, "Fleet", "f"], incidents: [IncidentsPage, "Incidents", "i"], incident: [IncidentPage, "Incident", null, "incidents"],
   jobs: [JobsPage, "Jobs", "j"], job: [JobPage, "Job", null, "jobs"], node: [NodePage, "Node", null, ""],
-  audit: [AuditPage, "Audit", "a"], drills: [DrillsPage, "Drills", "d"], drill: [DrillPage, "Drill", null, "drills"],
+  report: [ReportPage, "Report", "r"], audit: [AuditPage, "Audit", "a"], drills: [DrillsPage, "Drills", "d"], drill: [DrillPage, "Drill", null, "drills"],
   outrider: [OutriderPage, "Outrider", "o"],
 };
 const MENU = Object.entries(PAGES).filter(([, page]) => page[2]);

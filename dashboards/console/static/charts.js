@@ -36,11 +36,11 @@ function useDrawing(place, draw, keys) {
   }, keys);
 }
 
-/** Curves. `series`: [{ label, times, values }]; `marks`: [{ wall, kind }]; `zero`: the axis begins there. */
-export function Plot({ title, series, marks = [], zero }) {
+/** Curves. `series`: [{ label, times, values }]; `marks`: [{ wall, kind }]; `zero`: the axis begins there; `counts`: values hold until the next. */
+export function Plot({ title, series, marks = [], zero, counts }) {
   const place = useRef();
   const held = useRef({}).current;
-  Object.assign(held, { marks, data: uPlot.join(series.map(withGaps)) });
+  Object.assign(held, { marks, counts, data: uPlot.join(series.map(counts ? ({ times, values }) => [times, values] : withGaps)) });
   useDrawing(place, () => {
     held.plot?.destroy();
     held.plot = new uPlot(options(place.current.clientWidth, series, held, zero), held.data, place.current);
@@ -79,7 +79,7 @@ function options(width, series, held, zero) {
     series: [
       { label: t("when"), value: (...point) => clock(shown(...point)).slice(6) },
       ...series.map(({ label }, at) => ({
-        label, stroke: PALETTE[at % PALETTE.length], width: 1.6, points: { show: (plot) => plot.data[0].length < 4 },
+        label, stroke: PALETTE[at % PALETTE.length], width: 1.6, ...(held.counts ? { paths: uPlot.paths.stepped({ align: 1 }) } : {}), points: { show: (plot) => plot.data[0].length < 4 },
         value: (...point) => figure(shown(...point), Number.isInteger(shown(...point)) ? 15 : 4),
       })),
     ],

@@ -4,6 +4,7 @@ import { t } from "./i18n.js";
 import { isOpen, state, useTopics } from "./store.js";
 import { FleetMap } from "./map.js";
 import { Line, sorted } from "./incidents.js";
+import { Training } from "./jobs.js";
 import { Chip, Empty, LETTERS, link, NodeLink, Table, text, Tile, Wait } from "./ui.js";
 
 const UNHEALTHY = Object.keys(LETTERS).filter((letter) => !"ph".includes(letter)).join("");
@@ -19,7 +20,7 @@ export function FleetPage() {
   if (!fleet) return html`<${Wait} />`;
   if (!fleet.nodes.length) return html`<h1>${t("Fleet")}</h1>
     <${Empty} why=${t("No nodes are configured. Add them as [[fleet.nodes]] and restart the witnesses, or begin with:")} command="outrider config init" />`;
-  return html`<h1>${t("Fleet")}</h1><${Counts} />
+  return html`<h1>${t("Fleet")}</h1><${Training} /><${Counts} />
     ${state.letters.every((letter) => letter === "u") ? html`<${Empty} why=${t("No heartbeat has arrived. Start on each node:")} command="outrider agent" />` : null}
     ${fleet.nodes.length <= TILED_MAX ? html`<${Racks} nodes=${[...fleet.nodes.keys()]} />` : html`<${LargeFleet} fleet=${fleet} />`}
     <section aria-labelledby="open-now"><h2 id="open-now">${t("Open incidents")}</h2><${OpenNow} /></section>

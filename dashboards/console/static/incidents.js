@@ -4,7 +4,7 @@ import { faultText, t } from "./i18n.js";
 import { ask, isOpen, keep, OPEN, state, notify, useTopics, who } from "./store.js";
 import { counterEvidence, nextSteps, votesOf, waitsForApproval } from "./explanations.js";
 import { Timeline } from "./timeline.js";
-import { Chip, link, Subject, subjectText, Table, text, useAnswer, Wait, When } from "./ui.js";
+import { IncidentChip, link, Range, since, Subject, subjectText, Table, text, useAnswer, Wait, When } from "./ui.js";
 
 const PAGE = 100;
 const RANK = { confirmed: 0, acting: 0, recovering: 1, suspected: 2, resolved: 3, refuted: 4 };
@@ -17,7 +17,7 @@ export function sorted(incidents) {
 }
 
 export const Line = ({ incident }) => html`<li class="line">
-  <a class="lead" href=${link("incident", incident.incident)}><${Chip} state=${incident.state} />
+  <a class="lead" href=${link("incident", incident.incident)}><${IncidentChip} incident=${incident} />
     <b>${faultText(incident.fault, state.faults)}</b></a>
   <span class="sub"><${Subject} subject=${incident.subject} /> · ${t(text(incident.response))} · <${When} wall=${incident.opened} />${
     incident.acknowledged ? ` · ${t("acknowledged by {who}", { who: text(incident.acknowledged) })}` : ""}</span>
@@ -30,9 +30,11 @@ export function IncidentsPage() {
   const [query, setQuery] = useState("");
   const [shown, setShown] = useState(PAGE);
   const [older, setOlder] = useState("");
+  const [range, setRange] = useState(0);
   const asked = query.trim().toLowerCase();
   const found = sorted([...state.incidents.values()].filter((incident) =>
-    (filter === "all" || (filter === "open" ? isOpen(incident) : incident.state === filter)) && (!asked || haystack(incident).includes(asked))));
+    (!range || isOpen(incident) || Date.parse(incident.wall) / 1000 >= since(range))
+    && (filter === "all" || (filter === "open" ? isOpen(incident) : incident.state === filter)) && (!asked || haystack(incident).includes(asked))));
   const more = async () => {
     setOlder(t("loading .."));
     try {
@@ -49,6 +51,7 @@ export function IncidentsPage() {
         <option value="open">${t("open")}</option><option value="all">${t("all")}</option>
         ${[...OPEN, "resolved", "refuted"].map((one) => html`<option key=${one} value=${one}>${t(one)}</option>`)}
       </select></label>
+      <${Range} value=${range} set=${setRange} />
       <label>${t("Search")} <input id="search" type="search" value=${query} onInput=${(event) => (setQuery(event.target.value), setShown(PAGE))} /></label>
       <span class="soft" role="status">${t("{n} found", { n: found.length })}</span>
     </div>
@@ -70,7 +73,7 @@ export function IncidentPage({ name }) {
   const history = incident.history || [];
   const fault = state.faults[incident.fault] || {};
   return html`<p class="crumb"><a href="#/incidents">${t("Incidents")}</a> › <code>${text(incident.incident)}</code></p>
-    <h1><${Chip} state=${incident.state} /> ${faultText(incident.fault, state.faults)}</h1>
+    <h1><${IncidentChip} incident=${incident} /> ${faultText(incident.fault, state.faults)}</h1>
     <p class="sub"><${Subject} subject=${incident.subject} /> · <code>${text(incident.fault)}</code> · ${t("response")} ${t(text(incident.response))} · <${When} wall=${incident.opened} /></p>
     ${error ? html`<p class="bad" role="alert">${error}</p>` : null}
     <p class="explanation">${text(incident.explanation)}</p>

@@ -3,25 +3,51 @@ import { html, useRef } from "./vendor/preact-htm.js";
 import { t } from "./i18n.js";
 import { ask, isOpen, state, useTopics } from "./store.js";
 import { Decide, Line, sorted } from "./incidents.js";
-import { ago, Empty, figure, link, span, Table, text, Tile, useAnswer, Wait, When } from "./ui.js";
+import { ago, Chip, Empty, figure, link, percent, span, Table, text, Tile, useAnswer, Wait, When } from "./ui.js";
 import { incidentMarks, MarkLegend, Plot, WorkMap } from "./charts.js";
 
 const EVERY_MS = 2000;
 const NODES_MAX = 200;
+/** Jobs on the first page. */
+const FIRST_JOBS = 6;
+const STATES = ["standing", "restarting", "failed", "unknown", "running", "ended"];
 
 const stepTime = (job) => (job.standing ? t("no steps") : job.step_s === null ? t("unknown") : span(job.step_s));
+const age = (job) => (job.began ? span(Date.now() / 1000 - job.began) : t("unknown"));
 const Standing = ({ job }) => (job.standing ? html`<p class="bad standing" role="status">${text(job.standing)}</p>` : null);
 
 export function JobsPage() {
   const [jobs, error] = useAnswer(() => ask("/console/api/jobs"), "jobs", EVERY_MS);
   if (!jobs) return html`<h1>${t("Jobs")}</h1><${Wait} error=${error} />`;
-  const rows = jobs.map((job) => [
-    html`<a href=${link("job", job.job)}>${text(job.job)}</a>`, html`<span class=${job.standing ? "bad" : ""}>${t(text(job.phase) || "unknown")}</span>`, job.step === null ? t("unknown") : text(job.step),
-    figure(job.loss), stepTime(job), text(job.attempt), text(job.ranks), text(job.nodes),
+  return html`<h1>${t("Jobs")}</h1>${error ? html`<p class="bad" role="alert">${error}</p>` : null}<${JobTable} jobs=${jobs} />`;
+}
+
+/** Jobs, those that need attention first. */
+function JobTable({ jobs, limit = Infinity }) {
+  const shown = [...jobs].sort((one, other) => STATES.indexOf(one.state) - STATES.indexOf(other.state) || text(one.job).localeCompare(text(other.job))).slice(0, limit);
+  const rows = shown.map((job) => [
+    html`<a href=${link("job", job.job)}>${text(job.job)}</a>`, html`<${Chip} state=${job.state} />${job.state === "running" && job.phase ? t(text(job.phase)) : ""}`,
+    age(job), percent(job.goodput), job.step === null ? t("unknown") : text(job.step), figure(job.loss), stepTime(job), text(job.attempt), text(job.ranks), text(job.nodes),
   ]);
-  return html`<h1>${t("Jobs")}</h1>${error ? html`<p class="bad" role="alert">${error}</p>` : null}
-    ${jobs.map((job) => html`<${Standing} key=${job.job} job=${job} />`)}
-    <${Table} caption=${t("Jobs")} heads=${[t("job"), t("phase"), t("step"), t("loss"), t("step time"), t("attempt"), t("ranks"), t("nodes")]} rows=${rows} empty=${t("No job runs. A job appears here when it starts on a node with an agent:")} command="outrider run --nproc-per-node 8 train.py" />`;
+  return html`${shown.map((job) => html`<${Standing} key=${job.job} job=${job} />`)}
+    <${Table} caption=${t("Jobs")} heads=${[t("job"), t("state"), t("age"), t("goodput"), t("step"), t("loss"), t("step time"), t("attempt"), t("ranks"), t("nodes")]} rows=${rows} empty=${t("No job runs. A job appears here when it starts on a node with an agent:")} command="outrider run --nproc-per-node 8 train.py" />
+    ${jobs.length > limit ? html`<p><a href="#/jobs">${t("{n} more not shown", { n: jobs.length - limit })}</a></p>` : null}`;
+}
+
+/** The first question: is training running, and how many GPUs are idle? */
+export function Training() {
+  useTopics("status");
+  const [jobs] = useAnswer(() => ask("/console/api/jobs"), "jobs", EVERY_MS);
+  const now = state.status.training;
+  if (!now) return null;
+  const mood = now.jobs_idle ? "bad" : now.jobs_running && !now.jobs_unknown ? "good" : "soft";
+  const parts = [
+    now.jobs_idle && t("{gpus} GPUs are idle. Jobs that stand: {jobs}.", { gpus: now.gpus_idle, jobs: now.jobs_idle }),
+    now.jobs_running ? t("Training runs on {gpus} GPUs. Running jobs: {jobs}.", { gpus: now.gpus_running, jobs: now.jobs_running }) : t("No job is running."),
+    now.jobs_unknown && t("Jobs not heard: {jobs}.", { jobs: now.jobs_unknown }), !now.jobs_idle && now.jobs_running && t("No GPU of a job is idle."),
+  ];
+  return html`<section class=${`training t-${mood}`} aria-labelledby="training"><h2 id="training" class=${mood}>${parts.filter(Boolean).join(" ")}</h2>
+    ${jobs?.length ? html`<${JobTable} jobs=${jobs} limit=${FIRST_JOBS} />` : null}</section>`;
 }
 
 /** Fetches a job's history; later calls only fetch new points. */
@@ -51,10 +77,10 @@ export function JobPage({ name }) {
   const facts = [
     [t("phase"), t(text(job.phase) || "unknown")], [t("step"), job.step === null ? t("unknown") : job.step], [t("loss"), figure(job.loss)],
     [t("step time"), stepTime(job)], [t("attempt"), job.attempt], [t("ranks"), job.ranks],
-    [t("last step"), job.wall ? ago(job.wall) : t("unknown")],
+    [t("last step"), job.wall ? ago(job.wall) : t("unknown")], [t("age"), age(job)], [t("goodput"), percent(job.goodput)],
   ];
   const about = sorted([...state.incidents.values()].filter((incident) => concerns(incident, job)));
-  return html`<p class="crumb"><a href="#/jobs">${t("Jobs")}</a> › ${text(job.job)}</p><h1>${t("Job")} ${text(job.job)}</h1>
+  return html`<p class="crumb"><a href="#/jobs">${t("Jobs")}</a> › ${text(job.job)}</p><h1><${Chip} state=${job.state} /> ${t("Job")} ${text(job.job)}</h1>
     ${error ? html`<p class="bad" role="alert">${error}</p>` : null}
     <${Standing} job=${job} />
     <dl class="facts">${facts.map(([title, value]) => html`<div key=${title}><dt>${title}</dt><dd>${text(value)}</dd></div>`)}</dl>

@@ -1,4 +1,4 @@
-// One node: state, jobs, incidents, charts of its GPUs, last events and readings.
+// One node: state, jobs, incidents, charts of its GPUs and ports, last events and readings.
 import { html } from "./vendor/preact-htm.js";
 import { t } from "./i18n.js";
 import { ask, state, useTopics } from "./store.js";
@@ -34,6 +34,7 @@ export function NodePage({ name }) {
     <div class="columns"><section aria-labelledby="node-jobs"><h2 id="node-jobs">${t("Jobs")}</h2>${jobs.length ? html`<ul>${jobs.map(([job, ranks]) => html`<li key=${job}><a href=${link("job", job)}>${job}</a> · ${t("ranks")} ${runs(ranks)}</li>`)}</ul>` : html`<p class="soft">${t("no job runs here")}</p>`}</section>
     <section aria-labelledby="node-incidents"><h2 id="node-incidents">${t("Incidents")}</h2>${about.length ? html`<ul class="lines">${about.slice(0, 20).map((incident) => html`<${Line} key=${incident.incident} incident=${incident} />`)}</ul>` : html`<p class="soft">${t("no entries")}</p>`}</section></div>
     <${Gauges} gauges=${Object.entries(details.gauges)} marks=${incidentMarks(about)} />
+    <${Errors} charts=${details.errors || {}} marks=${incidentMarks(about)} />
     <section aria-labelledby="events"><h2 id="events">${t("Last events")}</h2><${Table} caption=${t("Last events")} heads=${[t("when"), t("what"), t("where"), t("value"), t("text")]}
       rows=${details.events.map((event) => [html`<${When} wall=${event.wall} />`, text(event.kind), part(event.subject), text(event.value), text(event.text) || detail(event.data)])} /></section>
     <section aria-labelledby="readings"><h2 id="readings">${t("Last readings")}</h2><${Readings} readings=${details.readings} /></section>`;
@@ -44,6 +45,12 @@ function Gauges({ gauges, marks }) {
   const read = Object.keys(titles).filter((key) => gauges.some(([, one]) => one[key].some((value) => value !== null)));
   return html`<div class="columns pairs">${read.map((key) => html`<${Plot} key=${key} title=${titles[key]} marks=${marks} zero=${key !== "temp_c"}
     series=${gauges.map(([gpu, one]) => ({ label: `GPU ${gpu}`, times: one.wall.map(Math.round), values: one[key] }))} />`)}</div>`;
+}
+
+function Errors({ charts, marks }) {
+  const titles = { ecc_uncorrected: t("Uncorrected ECC errors"), ecc_corrected: t("Corrected ECC errors"), nvlink: t("NVLink errors"), rdma: t("RDMA port errors") };
+  return html`<div class="columns pairs">${Object.keys(titles).filter((key) => charts[key]).map((key) => html`<${Plot} key=${key} title=${titles[key]} marks=${marks} zero=${true} counts=${true}
+    series=${Object.entries(charts[key]).map(([label, points]) => ({ label, times: points.map(([wall]) => wall), values: points.map(([, count]) => count) }))} />`)}</div>`;
 }
 
 /** A table for each kind of reading: a row for each part, a column for each value that is not zero everywhere. */

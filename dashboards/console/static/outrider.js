@@ -1,26 +1,41 @@
 // The audit log, and Outrider's own state: witnesses, warnings, pause, brake.
-import { html } from "./vendor/preact-htm.js";
+import { html, useState } from "./vendor/preact-htm.js";
 import { t } from "./i18n.js";
 import { ask, state, useTopics } from "./store.js";
 import { Decide } from "./incidents.js";
-import { link, span, Table, text, useAnswer, Wait, When } from "./ui.js";
+import { link, Range, since, span, Table, text, useAnswer, Wait, When } from "./ui.js";
+
+const SHOWN_MAX = 300;
+const SEARCHED_MAX = 5000;
+const KINDS = ["action", "refused", "delivery", "ack", "approve", "false_alarm", "release", "restart", "pause", "resume"];
 
 export function AuditPage() {
-  const [entries, error] = useAnswer(() => ask("/v1/audit?limit=300"), "audit", 4000);
+  const [range, setRange] = useState(0);
+  const [what, setWhat] = useState("");
+  const [query, setQuery] = useState("");
+  const asked = query.trim().toLowerCase();
+  const limit = asked ? SEARCHED_MAX : SHOWN_MAX;
+  const [entries, error] = useAnswer(() => ask(`/v1/audit?limit=${limit}&what=${what}${range ? `&since=${since(range)}` : ""}`), `${range} ${what} ${limit}`, 4000);
   if (!entries) return html`<h1>${t("Audit")}</h1><${Wait} error=${error} />`;
-  const rows = entries.map((entry) => [
+  const found = entries.filter((entry) => !asked || Object.values(entry).map(text).join(" ").toLowerCase().includes(asked));
+  const rows = found.slice(0, SHOWN_MAX).map((entry) => [
     html`<${When} wall=${entry.wall} />`, text(entry.who), t(text(entry.what)), text(entry.action || entry.type || (typeof entry.target === "string" ? entry.target : "")),
     entry.incident ? html`<a href=${link("incident", entry.incident)}><code>${text(entry.incident).slice(0, 8)}</code></a>` : "", text(entry.why),
   ]);
   return html`<h1>${t("Audit")}</h1><p class="soft">${t("Actions, refusals, operators' commands and deliveries, newest first.")}</p>${error ? html`<p class="bad" role="alert">${error}</p>` : null}
-    <${Table} caption=${t("Audit")} heads=${[t("when"), t("who"), t("what"), t("about"), t("incident"), t("why")]} rows=${rows} empty=${t("Nothing was done or refused yet. To try the alert targets:")} command="outrider test" />`;
+    <div class="tools"><${Range} value=${range} set=${setRange} />
+      <label>${t("what")} <select id="what" value=${what} onChange=${(event) => setWhat(event.target.value)}><option value="">${t("all")}</option>
+        ${KINDS.map((kind) => html`<option key=${kind} value=${kind}>${t(kind)}</option>`)}</select></label>
+      <label>${t("Search")} <input id="search-audit" type="search" value=${query} onInput=${(event) => setQuery(event.target.value)} /></label>
+      <span class="soft" role="status">${t("{n} found", { n: found.length })}${entries.length === limit ? `, ${t("among the newest {n}", { n: limit })}` : ""}</span></div>
+    <${Table} caption=${t("Audit")} heads=${[t("when"), t("who"), t("what"), t("about"), t("incident"), t("why")]} rows=${rows} ...${range || what || asked ? {} : { empty: t("Nothing was done or refused yet. To try the alert targets:"), command: "outrider test" }} />`;
 }
 
 export function OutriderPage() {
   useTopics("status", "connection");
   const { status } = state;
   const rows = Object.entries(status.witnesses || {}).map(([name, seen]) => [text(name), seen.up === true ? t("up") : seen.up === false ? t("down") : t("unknown"), name === status.leader ? t("leader") : "", name === status.witness ? t("serves this page") : ""]);
-  const facts = [[t("site"), status.site], [t("mode"), t(text(status.mode))], [t("version"), status.version], [t("nodes"), status.nodes], [t("spares"), (status.spares || []).length],
+  const facts = [[t("site"), status.site], [t("mode"), t(text(status.mode))], [t("version"), status.version], [t("nodes"), status.nodes], [t("free spares"), (status.spares || []).length],
     [t("deliverer"), status.deliverer ? t("up") : t("down")], [t("fence"), status.fence], [t("heartbeats received"), status.heartbeats], [t("lag"), span(status.lag_seconds)], [t("stalls"), status.stalls]];
   return html`<h1>${t("Outrider")}</h1>
     <dl class="facts">${facts.map(([title, value]) => html`<div key=${title}><dt>${title}</dt><dd>${text(value ?? t("unknown"))}</dd></div>`)}</dl>

@@ -61,6 +61,23 @@ export const figure = (value, digits = 4) => (typeof value === "number" ? Number
 
 export const Chip = ({ state }) => html`<span class=${`chip s-${text(state)}`}>${t(text(state))}</span>`;
 
+/** An incident's state. A confirmed one is red only if work has stopped or is being stopped. */
+export function IncidentChip({ incident }) {
+  const stops = incident.response === "restart" || Object.keys(incident.standstills || {}).length > 0;
+  const harm = !["confirmed", "acting"].includes(incident.state) || stops ? "" : ["drain", "page"].includes(incident.response) ? "s-fault" : "s-finding";
+  return html`<span class=${`chip ${harm || `s-${text(incident.state)}`}`}>${t(text(incident.state))}</span>`;
+}
+
+export const percent = (share) => (typeof share === "number" ? `${(100 * share).toFixed(1)} %` : t("unknown"));
+
+const RANGES = [3600, 6 * 3600, 86400, 7 * 86400, 30 * 86400];
+
+/** The beginning of a range of so many seconds, in seconds since 1970; 0 stands for all time. */
+export const since = (range) => (range ? Math.floor(Date.now() / 1000 - range) : 0);
+
+export const Range = ({ value, set }) => html`<label>${t("Time range")} <select id="range" value=${value} onChange=${(event) => set(Number(event.target.value))}>
+  ${RANGES.map((range) => html`<option key=${range} value=${range}>${t("last {time}", { time: span(range) })}</option>`)}<option value="0">${t("all")}</option></select></label>`;
+
 export const NodeLink = ({ name }) => html`<a href=${link("node", name)}>${text(name)}</a>`;
 
 /** A node as a link with the colour of its state. A `note` takes the place of "healthy". */

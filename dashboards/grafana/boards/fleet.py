@@ -30,6 +30,20 @@ def _nodes(state: str) -> str:
     return f'sum(max by (site) (outrider_nodes{{{SITE},state="{state}"}}))'
 
 
+def _gpus(state: str) -> str:
+    return f'sum(max by (site) (outrider_training_gpus{{{SITE},state="{state}"}}))'
+
+
+_TRAINING: Final = (
+    Number("GPUs in running jobs", "As in `outrider status`.", _gpus("running"), ((None, GREEN),)),
+    Number("GPUs idle", "GPUs of jobs that stand or restart.", _gpus("idle"), ZERO_EXPECTED),
+)
+_HEARTBEATS: Final = Chart(
+    "Oldest heartbeats",
+    "Age of the newest heartbeat at the leading witness, of the five nodes with the oldest.",
+    {"{{node}}": f"topk(5, min by (node) (outrider_heartbeat_age_seconds{{{SITE}}}))"},
+    "s",
+)
 _NUMBERS: Final = (
     Number(
         "Nodes healthy",
@@ -43,10 +57,15 @@ _NUMBERS: Final = (
         _nodes("suspect"),
         ((None, GREEN), (1, AMBER)),
     ),
-    Number("Nodes lost", "Nodes with a confirmed incident.", _nodes("lost"), ZERO_EXPECTED),
+    Number(
+        "Nodes lost",
+        "Nodes whose confirmed fault ends their work, as in the console.",
+        _nodes("lost"),
+        ZERO_EXPECTED,
+    ),
     Number(
         "Spares free",
-        "Spare nodes not in use. With none, a job waits for a repair after the next node loss.",
+        "Spares that are unused, well and heard. With none, a job waits after a node loss.",
         f"sum(max by (site) (outrider_spares_free{{{SITE}}}))",
         NOT_ZERO,
     ),
@@ -137,6 +156,8 @@ def board() -> Board:
 
 def _now(dashboard: Board) -> None:
     dashboard.row("Now")
+    dashboard.numbers(6, *_TRAINING)
+    dashboard.charts(12, 4, _HEARTBEATS)
     dashboard.numbers(3, *_NUMBERS)
     dashboard.add(open_incidents("Open incidents", ""), 14, 9)
     nodes = f"sum by (state) (max by (site, state) (outrider_nodes{{{SITE}}}))"

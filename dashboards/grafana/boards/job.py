@@ -21,16 +21,13 @@ _JOB: Final = f'{SITE},job=~"$job"'
 _STEP: Final = f"job:outrider_job_step:min{{{_JOB}}}"
 _SNAPSHOT: Final = f"job:outrider_job_snapshot_step:max{{{_JOB}}}"
 _RANKS: Final = f"sum(job:outrider_job_ranks:sum{{{_JOB}}})"
-#: Rank time in training, and outside of it, in the dashboard's time range.
+#: Rank time outside of training, in the dashboard's time range.
 _PHASES: Final = "job:outrider_job_ranks:sum"
-_TRAINED: Final = (
-    f'sum(sum_over_time({_PHASES}{{{_JOB},phase="train"}}[$__range:$__interval]))'
-    " * $__interval_ms / 1000"
-)
 _LOST: Final = (
     f'sum by (phase) (sum_over_time({_PHASES}{{{_JOB},phase!="train"}}[$__range:$__interval]))'
     " * $__interval_ms / 1000 > 0"
 )
+_TIMEOUTS: Final = f"outrider_training_collective_timeouts_total{{{_JOB}}}"
 _COMPUTE: Final = f'{_JOB},part="compute"'
 #: Width and content of the numbers in the first row.
 _NUMBERS: Final = (
@@ -58,9 +55,9 @@ _NUMBERS: Final = (
         4,
         Number(
             "Goodput (ETTR)",
-            "Rank time in training, divided by the time that all ranks could have trained. Time in "
-            "which ranks were missing counts as lost.",
-            f"{_TRAINED} / (max_over_time({_RANKS}[$__range:$__interval]) * $__range_s)",
+            "Share of the job's GPU time since its start that went into new steps, as in "
+            "`outrider status` and the console. It does not depend on the dashboard's range.",
+            f"min(outrider_training_goodput_ratio{{{_JOB}}})",
             ((None, RED), (0.8, AMBER), (0.95, GREEN)),
             "percentunit",
             1,
@@ -142,6 +139,18 @@ _FINDINGS: Final = (
         stacked=True,
     ),
 )
+_STALLS: Final = (
+    Chart(
+        "NCCL time-outs",
+        "Reported by the job's ranks so far, by node. Most are of ranks that waited for another.",
+        {"{{node}}": f"topk(15, max by (node) ({_TIMEOUTS}))"},
+    ),
+    Chart(
+        "Loader stalls",
+        "Confirmed stalls of the job's data loader so far.",
+        {"stalls": f"max(outrider_training_loader_stalls{{{_JOB}}})"},
+    ),
+)
 _TIME: Final = (
     Chart(
         "Step time",
@@ -179,7 +188,7 @@ def board() -> Board:
         title="Outrider / Job",
         description=(
             "Steps, loss, step time by part, stragglers, ranks by node, goodput, lost time by "
-            "cause."
+            "phase."
         ),
         variables=(store(), cluster(), job(several=False)),
     )
@@ -190,14 +199,15 @@ def board() -> Board:
     dashboard.charts(8, 8, *_TRAINING)
     dashboard.charts(12, 8, *_OPTIMIZER)
     dashboard.charts(12, 6, *_FINDINGS)
+    dashboard.charts(12, 6, *_STALLS)
     dashboard.add(
         open_incidents("Incidents of this job", ',job=~"$job"', "outrider_job_incident_open"), 24, 6
     )
     dashboard.row("Where the time goes")
     dashboard.charts(8, 8, *_TIME)
-    about = "Rank time outside of training."
-    columns = (Column("phase", "cause"), Column("Value #A", "rank time", "s"))
-    dashboard.add(table_panel("Lost time by cause", about, (_LOST,), columns), 8, 8)
+    about = "Rank time outside of training. `outrider report` has it by fault."
+    columns = (Column("phase", "phase"), Column("Value #A", "rank time", "s"))
+    dashboard.add(table_panel("Lost time by phase", about, (_LOST,), columns), 8, 8)
     _ranks(dashboard)
     return dashboard
 

@@ -242,4 +242,7 @@ def board() -> Board:
     )
     dashboard.row("Host, storage, processes")
     dashboard.charts(8, 8, *_HOST)
+    about = "Age of the node's newest heartbeat at the leading witness."
+    age = {"age": f"min({_of('heartbeat_age_seconds')})"}
+    dashboard.charts(24, 6, Chart("Heartbeat age", about, age, "s"))
     return dashboard

@@ -48,13 +48,14 @@ def open_directly(
 class Client:
     """The witnesses of one site, asked in their order."""
 
-    def __init__(self, config: Config) -> None:
+    def __init__(self, config: Config, timeout_seconds: float = TIMEOUT_SECONDS) -> None:
         """Raise InputError if no witness is configured or a certificate authority is unusable."""
         self._members = config.get(WitnessSection).members
         if not self._members:
             if config.path is None:
                 raise InputError(NO_SETTINGS)
             raise InputError("names no witness", file=str(config.path), key="witness.members")
+        self._timeout_seconds = timeout_seconds
         self._security = config.get(SecuritySection)
         self._trust = {member.name: member.trust() for member in self._members}
 
@@ -89,7 +90,7 @@ class Client:
             )
             try:
                 trust = self._trust[member.name]
-                with open_directly(request, TIMEOUT_SECONDS, trust) as answer:
+                with open_directly(request, self._timeout_seconds, trust) as answer:
                     return msgspec.json.decode(answer.read())
             except urllib.error.HTTPError as error:
                 with error:

@@ -54,6 +54,8 @@ SHORT: Final = 8
 INCIDENTS_MAX: Final = 1_000
 #: Most incidents in a list, and the newest ones among which those of a state are looked for.
 LISTED_MAX: Final = 10_000
+#: Latest time in a query, seconds since 1970.
+WALL_MAX: Final = 1e11
 #: States in which actions can wait for approval.
 CAN_WAIT: Final = (State.CONFIRMED, State.ACTING)
 
@@ -76,7 +78,9 @@ def add_routes(pages: Pages, metrics: Metrics, fleet: Fleet, policy: Policy) -> 
         if wanted is not None and wanted not in tuple(State):
             raise Refusal(400, "format", f"state: {wanted!r} is not one of {', '.join(State)}")
         limit = int(number(request, "limit", 200, 1, LISTED_MAX))
-        found = await list_incidents(ledger, pages.scope(request), LISTED_MAX if wanted else limit)
+        found = await list_incidents(
+            ledger, pages.scope(request), LISTED_MAX if wanted else limit, **_period(request)
+        )
         chosen = [incident for incident in found if wanted in (None, incident.state)]
         return answer([with_approval(incident, policy) for incident in chosen[:limit]])
 
@@ -91,9 +95,12 @@ def add_routes(pages: Pages, metrics: Metrics, fleet: Fleet, policy: Policy) -> 
             if name is None:
                 raise Refusal(403, "role", "a team reads the audit by incident: name one")
             name = (await find_incident(ledger, name, scope)).incident
-        entries = await ledger.audit(limit, name)
+        wanted = {**_period(request), "what": request.query.get("what", "")}
+        entries = await ledger.audit(limit, name, **wanted)
         if not entries and name is not None:  # only the beginning of an id, or an unknown one
-            entries = await ledger.audit(limit, (await find_incident(ledger, name)).incident)
+            entries = await ledger.audit(
+                limit, (await find_incident(ledger, name)).incident, **wanted
+            )
         return answer(entries)
 
     pages.add("GET", "/healthz", healthz, Role.ANYONE)
@@ -113,6 +120,12 @@ def add_routes(pages: Pages, metrics: Metrics, fleet: Fleet, policy: Policy) -> 
         _add_once(pages, fleet, policy, kind, key)
     _add_lasting(pages, fleet)
     _add_revocation(pages, fleet)
+
+
+def _period(request: web.Request) -> dict[str, str]:
+    """Return `since` and `until` of a query, where it has them, as ISO times."""
+    given = (name for name in ("since", "until") if name in request.query)
+    return {name: iso(number(request, name, 0, 0, WALL_MAX)) for name in given}
 
 
 class _Waits(msgspec.Struct, frozen=True):
@@ -321,9 +334,13 @@ def _check_own_job(scope: JobScope, fleet: Fleet, job: str) -> None:
         raise Refusal(403, "team", f"{job!r} is not a job of your team")
 
 
-async def list_incidents(ledger: Ledger, scope: JobScope, limit: int) -> list[StoredIncident]:
+async def list_incidents(
+    ledger: Ledger, scope: JobScope, limit: int, since: str = "", until: str = ""
+) -> list[StoredIncident]:
     """Return the newest incidents that concern some jobs."""
-    found = await ledger.incidents(limit if scope.is_site else max(limit, INCIDENTS_MAX))
+    found = await ledger.incidents(
+        limit if scope.is_site else max(limit, INCIDENTS_MAX), since=since, until=until
+    )
     return [one for one in found if scope.is_touched_by(one.json)][:limit]
 
 

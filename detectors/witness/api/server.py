@@ -33,6 +33,7 @@ from aiohttp import web
 from aiohttp.http import HttpProcessingError
 
 from detectors.witness.api.teams import WHOLE_SITE, JobScope
+from detectors.witness.history.recorder import HistoryRecorder
 from detectors.witness.ledger.protocol import Ledger, LedgerError
 from detectors.witness.recent_state import RecentState
 from detectors.witness.views import SiteStatus
@@ -438,11 +439,13 @@ class Pages:
         ledger: Ledger,
         status: Callable[[], Awaitable[SiteStatus]],
         recent_state: RecentState | None = None,
+        history: HistoryRecorder | None = None,
     ) -> None:
         self.config = config
         self.ledger = ledger
         self.status = status
         self.recent_state = recent_state or RecentState(Fleet(), ledger.clock)
+        self.history = history or HistoryRecorder(self.recent_state, ledger.clock)
         self.news = asyncio.Event()
         self.before_answer: list[Callable[[web.Request, web.StreamResponse], Awaitable[None]]] = []
         self.refused: Counter[str] = Counter()

@@ -10,7 +10,7 @@ import msgspec
 import structlog
 from msgspec import UNSET
 
-from detectors.witness.views import IncidentView, SiteStatus, read_view
+from detectors.witness.views import IncidentView, SiteStatus, Training, read_view
 from outrider import pod_api
 from outrider.config.security import Team
 from outrider.config.targets import KubernetesTarget
@@ -71,6 +71,7 @@ class JobScope:
         return msgspec.structs.replace(
             status,
             jobs=jobs,
+            training=Training.of(jobs.values()),
             warnings=[one for one in status.warnings if _is_about_site_or(jobs, one)],
             open=UNSET if status.open is UNSET else [*filter(self.is_touched_by, status.open)],
             maintenance=[*filter(self.has_job, status.maintenance)],

@@ -300,14 +300,24 @@ class EtcdLedger:
     async def controls(self, jobs_after: int = 0) -> list[Control]:
         return statements.controls(self._follower.database(), time.monotonic(), jobs_after)
 
-    async def incidents(self, limit: int = 200) -> list[StoredIncident]:
-        return statements.incidents(self._follower.database(), limit)
+    async def incidents(
+        self, limit: int = 200, *, since: str = "", until: str = ""
+    ) -> list[StoredIncident]:
+        return statements.incidents(self._follower.database(), limit, since, until)
 
     async def incident(self, incident: str) -> StoredIncident | None:
         return statements.incident(self._follower.database(), incident)
 
-    async def audit(self, limit: int = 200, incident: str | None = None) -> list[AuditRecord]:
-        return statements.audit(self._follower.database(), limit, incident)
+    async def audit(
+        self,
+        limit: int = 200,
+        incident: str | None = None,
+        *,
+        since: str = "",
+        until: str = "",
+        what: str = "",
+    ) -> list[AuditRecord]:
+        return statements.audit(self._follower.database(), limit, incident, since, until, what)
 
     # The log
 

@@ -439,8 +439,10 @@ class Ledger(Outbox, Protocol):
         """Return all valid entries by number; jobs, which are large, only above `jobs_after`."""
         ...
 
-    async def incidents(self, limit: int = 200) -> list[StoredIncident]:
-        """Return incidents, last changed first."""
+    async def incidents(
+        self, limit: int = 200, *, since: str = "", until: str = ""
+    ) -> list[StoredIncident]:
+        """Return incidents that were open between two ISO times in UTC, last changed first."""
         ...
 
     async def incident(self, incident: str) -> StoredIncident | None:
@@ -454,8 +456,16 @@ class Ledger(Outbox, Protocol):
         """Write audit entries."""
         ...
 
-    async def audit(self, limit: int = 200, incident: str | None = None) -> list[AuditRecord]:
-        """Return audit entries, newest first."""
+    async def audit(
+        self,
+        limit: int = 200,
+        incident: str | None = None,
+        *,
+        since: str = "",
+        until: str = "",
+        what: str = "",
+    ) -> list[AuditRecord]:
+        """Return audit entries between two times in UTC, newest first."""
         ...
 
 

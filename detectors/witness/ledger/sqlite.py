@@ -289,8 +289,12 @@ class SqliteLedger:
             lambda database: statements.controls(database, time.monotonic(), jobs_after)
         )
 
-    async def incidents(self, limit: int = 200) -> list[StoredIncident]:
-        return await self._read(lambda database: statements.incidents(database, limit))
+    async def incidents(
+        self, limit: int = 200, *, since: str = "", until: str = ""
+    ) -> list[StoredIncident]:
+        return await self._read(
+            lambda database: statements.incidents(database, limit, since, until)
+        )
 
     async def incident(self, incident: str) -> StoredIncident | None:
         return await self._read(lambda database: statements.incident(database, incident))
@@ -298,8 +302,18 @@ class SqliteLedger:
     async def put_audit(self, entries: list[AuditRecord]) -> None:
         await self._write(lambda database: statements.put_audit(database, entries), "FULL")
 
-    async def audit(self, limit: int = 200, incident: str | None = None) -> list[AuditRecord]:
-        return await self._read(lambda database: statements.audit(database, limit, incident))
+    async def audit(
+        self,
+        limit: int = 200,
+        incident: str | None = None,
+        *,
+        since: str = "",
+        until: str = "",
+        what: str = "",
+    ) -> list[AuditRecord]:
+        return await self._read(
+            lambda database: statements.audit(database, limit, incident, since, until, what)
+        )
 
     # The worker thread
 

@@ -790,10 +790,17 @@ def controls(database: sqlite3.Connection, now: float, jobs_after: int) -> list[
 # --- incidents and audit ---
 
 
-def incidents(database: sqlite3.Connection, limit: int) -> list[StoredIncident]:
-    """Return incidents, last changed first."""
+def incidents(
+    database: sqlite3.Connection, limit: int, since: str = "", until: str = ""
+) -> list[StoredIncident]:
+    """Return incidents that were open between two ISO times, last changed first."""
     rows = database.execute(
-        "SELECT incident, state, picture FROM incidents ORDER BY seq DESC LIMIT ?", (limit,)
+        "SELECT incident, state, picture FROM incidents"
+        " WHERE (?2 = '' OR state NOT IN ('resolved', 'refuted')"
+        "  OR json_extract(CAST(picture AS TEXT), '$.wall') >= ?2)"
+        " AND (?3 = '' OR json_extract(CAST(picture AS TEXT), '$.opened') <= ?3)"
+        " ORDER BY seq DESC LIMIT ?1",
+        (limit, since, until),
     ).fetchall()
     return [
         StoredIncident(incident=name, state=state, json=msgspec.Raw(record))
@@ -834,10 +841,21 @@ def put_audit(database: sqlite3.Connection, entries: list[AuditRecord]) -> None:
     )
 
 
-def audit(database: sqlite3.Connection, limit: int, name: str | None) -> list[AuditRecord]:
-    """Return audit entries, newest first."""
+def audit(
+    database: sqlite3.Connection,
+    limit: int,
+    name: str | None,
+    since: str = "",
+    until: str = "",
+    what: str = "",
+) -> list[AuditRecord]:
+    """Return audit entries between two ISO times, newest first."""
     rows = database.execute(
-        "SELECT body FROM audit WHERE ?1 IS NULL OR incident = ?1 ORDER BY seq DESC LIMIT ?2",
-        (name, limit),
+        "SELECT body FROM audit WHERE (?1 IS NULL OR incident = ?1)"
+        " AND (?5 = '' OR json_extract(CAST(body AS TEXT), '$.what') = ?5)"
+        " AND (?3 = '' OR json_extract(CAST(body AS TEXT), '$.wall') >= ?3)"
+        " AND (?4 = '' OR json_extract(CAST(body AS TEXT), '$.wall') <= ?4)"
+        " ORDER BY seq DESC LIMIT ?2",
+        (name, limit, since, until, what),
     ).fetchall()
     return [_audit_decoder.decode(row[0]) for row in rows]

@@ -1,0 +1,46 @@
+// The report of a period, with the figures of `outrider report`.
+import { html, useState } from "./vendor/preact-htm.js";
+import { t } from "./i18n.js";
+import { ask } from "./store.js";
+import { figure, link, NodeLink, percent, Range, since, span, Table, text, useAnswer, Wait, When } from "./ui.js";
+
+const EVERY_MS = 60000;
+const ROWS_MAX = 100;
+
+const hours = (count) => (count >= 100 ? Math.round(count).toLocaleString("en") : figure(count, 3));
+const times = (found) => (found ? t("median {median}, longest {longest}", { median: span(found.median_seconds), longest: span(found.longest_seconds) }) : t("no entries"));
+const mtbf = (share) => (share.mtbf_hours !== null ? span(share.mtbf_hours * 3600) : share.goodput === null ? t("unknown") : t("no failure"));
+const Part = ({ title, heads, rows }) => html`<section aria-label=${title}><h2>${title}</h2><${Table} caption=${title} heads=${heads} rows=${rows.slice(0, ROWS_MAX)} />
+  ${rows.length > ROWS_MAX ? html`<p class="soft">${t("{n} more not shown", { n: rows.length - ROWS_MAX })}</p>` : null}</section>`;
+
+export function ReportPage() {
+  const [range, setRange] = useState(7 * 86400);
+  const [report, error] = useAnswer(() => ask(`/v1/report?since=${since(range)}`), range, EVERY_MS);
+  const head = html`<h1>${t("Report")}</h1><div class="tools"><${Range} value=${range} set=${setRange} /></div>`;
+  if (!report) return html`${head}<${Wait} error=${error} />`;
+  const { total } = report;
+  const known = total.goodput !== null;
+  const facts = [
+    [t("goodput"), percent(total.goodput)], [t("GPU-hours lost"), known ? `${hours(total.lost_gpu_hours)} / ${hours(total.gpu_hours)}` : t("unknown")],
+    [t("interruptions"), known ? total.interruptions : t("unknown")], ["MTBF", mtbf(total)], [t("time to detect"), times(report.detection)],
+    [t("time to recover"), times(report.recovery)], [t("Incidents"), report.incidents], [t("false alarms"), report.false_alarms.length],
+  ];
+  const figures = [t("goodput"), t("GPU-hours"), t("GPU-hours lost"), t("interruptions"), "MTBF"];
+  const row = (one) => (one.goodput === null ? [t("unknown"), hours(one.unknown_gpu_hours), "", "", ""]
+    : [percent(one.goodput), hours(one.gpu_hours), hours(one.lost_gpu_hours), one.interruptions, mtbf(one)]);
+  const incident = (name) => html`<a href=${link("incident", name)}><code>${text(name).slice(0, 8)}</code></a>`;
+  return html`${head}${error ? html`<p class="bad" role="alert">${error}</p>` : null}
+    <dl class="facts">${facts.map(([title, value]) => html`<div key=${title}><dt>${title}</dt><dd>${text(value)}</dd></div>`)}</dl>
+    ${report.recorded_since > report.since ? html`<p class="soft">${t("Jobs are recorded from")} <${When} wall=${report.recorded_since} /></p>` : null}
+    ${report.notes.map((note) => html`<p key=${note} class="bad">${text(note)}</p>`)}
+    <${Part} title=${t("GPU-hours lost by cause")} heads=${[t("cause"), t("GPU-hours"), t("share"), t("number")]} rows=${report.causes.map((one) =>
+      [text(one.cause), hours(one.gpu_hours), html`<progress max=${total.lost_gpu_hours} value=${one.gpu_hours} aria-label=${text(one.cause)}></progress>`, one.times])} />
+    ${report.teams.length ? html`<${Part} title=${t("Teams")} heads=${[t("team"), ...figures]} rows=${report.teams.map((one) => [text(one.name), ...row(one)])} />` : null}
+    <${Part} title=${t("Jobs")} heads=${[t("job"), ...figures]} rows=${report.jobs.map((one) => [text(one.name), ...row(one)])} />
+    <${Part} title=${t("Waiting for repair")} heads=${[t("node"), t("since"), t("cause"), t("incident")]}
+      rows=${report.waiting.map((one) => [html`<${NodeLink} name=${one.node} />`, html`<${When} wall=${one.begin} />`, text(one.fault), incident(one.incident)])} />
+    <${Part} title=${t("Repeat offenders")} heads=${[t("node"), t("Incidents"), t("when")]} rows=${report.offenders.map((one) =>
+      [html`<${NodeLink} name=${one.node} />`, Object.entries(one.faults).map(([fault, count]) => `${count} × ${fault}`).join(", "), html`<${When} wall=${one.last} />`])} />
+    ${report.false_alarms.length ? html`<${Part} title=${t("False alarms")} heads=${[t("incident"), t("when"), t("cause"), t("who")]}
+      rows=${report.false_alarms.map((one) => [incident(one.incident), html`<${When} wall=${one.opened} />`, text(one.fault), text(one.false_alarm)])} />` : null}`;
+}

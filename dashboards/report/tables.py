@@ -1,0 +1,195 @@
+"""The words and tables of a report, which the terminal and the page both show."""
+
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass
+from datetime import UTC, datetime
+
+from detectors.witness.history.node_log import NodeEntry
+from detectors.witness.history.report import Durations, NodeReport, Outage, Report, Share
+from outrider.cli.plurals import counted
+from outrider.explain.entries import REPAIRS
+
+
+@dataclass(frozen=True, slots=True)
+class Section:
+    """A table of texts. `empty`: what is said in its place if it has no rows; none: nothing."""
+
+    title: str
+    heads: Sequence[str]
+    rows: Sequence[Sequence[str]]
+    empty: str = ""
+
+
+def title(report: Report | NodeReport) -> str:
+    """Return what a report is about."""
+    what = f"Node {report.node} of site" if isinstance(report, NodeReport) else "Site"
+    return f"{what} {report.site}, {when(report.since)} to {when(report.until)} UTC"
+
+
+def headline(report: Report) -> list[tuple[str, str]]:
+    """Return the names and values of the main figures."""
+    total = report.total
+    known = total.goodput is not None
+    alarms = counted(len(report.false_alarms), "false alarm")
+    return [
+        ("Goodput", _share(total.goodput)),
+        (
+            "GPU-hours lost",
+            f"{hours(total.lost_gpu_hours)} of {hours(total.gpu_hours)}" if known else "unknown",
+        ),
+        ("Interruptions", str(total.interruptions) if known else "unknown"),
+        ("MTBF of a job", _mtbf(total)),
+        ("Time to detect", _durations(report.detection)),
+        ("Time to recover", _durations(report.recovery)),
+        ("Incidents", f"{report.incidents} confirmed, {alarms} among them"),
+    ]
+
+
+def notes(report: Report) -> list[str]:
+    """Return what the figures do not cover."""
+    found = list(report.notes)
+    if report.recorded_since is None:
+        found.append("no job's time is recorded in this period")
+    elif report.recorded_since > report.since:
+        found.append(f"jobs are recorded from {when(report.recorded_since)} UTC")
+    if unknown := report.total.unknown_gpu_hours:
+        found.append(f"{hours(unknown)} GPU-hours of jobs that report no steps are left out")
+    return found
+
+
+def sections(report: Report) -> list[Section]:
+    """Return the tables of a site's report."""
+    figures = ("goodput", "GPU-hours", "lost", "stops", "MTBF")
+    return [
+        Section(
+            "GPU-hours lost by cause",
+            ("cause", "GPU-hours", "times"),
+            [(one.cause, hours(one.gpu_hours), str(one.times)) for one in report.causes],
+        ),
+        Section("Teams", ("team", *figures), [(one.name, *_row(one)) for one in report.teams]),
+        Section("Jobs", ("job", *figures), [(one.name, *_row(one)) for one in report.jobs]),
+        Section(
+            "Waiting for repair",
+            ("node", "since", "fault", "repair"),
+            [
+                (one.node, when(one.begin), one.fault, REPAIRS.get(one.repair, one.repair))
+                for one in report.waiting
+            ],
+            "No node waits for a repair.",
+        ),
+        Section(
+            "Repeat offenders",
+            ("node", "faults", "last"),
+            [
+                (
+                    one.node,
+                    ", ".join(f"{count} x {fault}" for fault, count in one.faults.items()),
+                    when(one.last),
+                )
+                for one in report.offenders
+            ],
+            "No node had more than one incident.",
+        ),
+        Section(
+            "False alarms",
+            ("incident", "opened", "fault", "subject", "said by"),
+            [
+                (one.incident[:8], when(one.opened), one.fault, one.subject, one.false_alarm or "")
+                for one in report.false_alarms
+            ],
+        ),
+    ]
+
+
+def node_sections(report: NodeReport) -> list[Section]:
+    """Return the tables of a node's report."""
+    identity = ("gpu", "serial", "model", "uuid", "pci", "vbios", "driver")
+    return [
+        Section(
+            "GPUs",
+            (*identity, "last seen"),
+            [
+                (*(str(one.values.get(key, "unknown")) for key in identity), when(one.wall))
+                for one in report.gpus
+            ],
+            "The node has not reported its GPUs: that needs an agent that can read NVML.",
+        ),
+        Section(
+            "Incidents",
+            ("incident", "opened", "fault", "explanation"),
+            [
+                (one.incident[:8], when(one.opened), one.fault, one.explanation)
+                for one in report.incidents
+            ],
+            "No confirmed incident.",
+        ),
+        Section("Out of service", ("from", "to", "fault"), [*map(_outage_row, report.outages)]),
+        _entries("Xids", report.entries, ("xid", "sxid"), "No Xid was reported."),
+        _entries("ECC errors", report.entries, ("ecc",), "No count above zero was reported."),
+        _entries("Remapped rows", report.entries, ("row_remap",), "No remapping was reported."),
+        _entries("Left out", report.entries, ("more",), ""),
+    ]
+
+
+def when(wall: float) -> str:
+    """Return a time in UTC, to the minute."""
+    return datetime.fromtimestamp(wall, UTC).strftime("%Y-%m-%d %H:%M")
+
+
+def hours(count: float) -> str:
+    """Return hours with three digits at least."""
+    return f"{count:,.0f}" if count >= 100 else f"{count:.3g}" if count >= 0.001 else "0"
+
+
+def _span(seconds: float) -> str:
+    for unit, size in (("d", 86_400), ("h", 3600), ("min", 60)):
+        if seconds >= 2 * size:
+            return f"{seconds / size:.1f} {unit}"
+    return f"{seconds:.1f} s"
+
+
+def _share(share: float | None) -> str:
+    return "unknown" if share is None else f"{100 * share:.1f} %"
+
+
+def _mtbf(share: Share) -> str:
+    if share.mtbf_hours is not None:
+        return _span(share.mtbf_hours * 3600)
+    return "unknown" if share.goodput is None else "no failure"
+
+
+def _durations(found: Durations | None) -> str:
+    if found is None:
+        return "no incident"
+    return f"median {_span(found.median_seconds)}, longest {_span(found.longest_seconds)}"
+
+
+def _row(share: Share) -> tuple[str, ...]:
+    if share.goodput is None:
+        return "unknown", hours(share.unknown_gpu_hours), "unknown", "unknown", "unknown"
+    lost = hours(share.lost_gpu_hours)
+    return (
+        _share(share.goodput),
+        hours(share.gpu_hours),
+        lost,
+        str(share.interruptions),
+        _mtbf(share),
+    )
+
+
+def _outage_row(outage: Outage) -> tuple[str, ...]:
+    return when(outage.begin), when(outage.end) if outage.end else "now", outage.fault
+
+
+def _entries(name: str, entries: Iterable[NodeEntry], kinds: Sequence[str], empty: str) -> Section:
+    rows = [
+        (
+            datetime.fromtimestamp(one.wall, UTC).strftime("%Y-%m-%d %H:%M:%S"),
+            "" if one.gpu is None else str(one.gpu),
+            ", ".join(f"{key} {value}" for key, value in one.values.items()),
+            one.text,
+        )
+        for one in entries
+        if one.kind in kinds
+    ]
+    return Section(name, ("when", "gpu", "values", "text"), rows, empty)

@@ -1,0 +1,110 @@
+"""The routes of reports: of the site, of a team's jobs, or of one node."""
+
+import asyncio
+from datetime import datetime
+from typing import Any, Final
+
+import msgspec
+from aiohttp import web
+
+from detectors.witness.api.operators import WALL_MAX, check_node
+from detectors.witness.api.server import Pages, Refusal, Role, answer, number
+from detectors.witness.api.teams import JobScope
+from detectors.witness.history.report import Period, Report, node_report, site_report
+from detectors.witness.incident_record import iso, read_records
+from detectors.witness.ledger.protocol import AuditRecord
+from detectors.witness.views import read_leader_state
+from outrider.config.security import SecuritySection
+from outrider.config.site import SiteSection
+
+#: Incidents and releases that a report reads, newest first.
+ROWS_MAX: Final = 50_000
+DEFAULT_SECONDS: Final = 7 * 86_400.0
+#: How long before the period an incident may have ended whose node is out in it, seconds.
+OUTAGE_SECONDS_MAX: Final = 90 * 86_400.0
+
+
+def add_routes(pages: Pages) -> None:
+    """Add the routes. One report is computed at a time, beside the event loop."""
+    teams = pages.config.get(SecuritySection).teams
+    turn = asyncio.Lock()
+
+    def team_of(job: str) -> str | None:
+        own = (one.name for one in teams if JobScope((one,), pages.namespaces).has_job(job))
+        return next(own, None)
+
+    async def report(request: web.Request) -> web.Response:
+        scope = pages.scope(request)
+        async with turn:
+            period, notes = await _read_period(pages, request, scope)
+            spells = await pages.history.spells(period.since)
+
+            def compute() -> Report:
+                shown = {job for job in {one.job for one in spells} if scope.has_job(job)}
+                return site_report(period, [one for one in spells if one.job in shown], team_of)
+
+            made = await asyncio.to_thread(compute)
+        if pages.history.error:
+            notes.append(f"the history is not being written: {pages.history.error}")
+        return answer(msgspec.structs.replace(made, notes=notes))
+
+    async def node(request: web.Request) -> web.Response:
+        name = request.query.get("name", "")
+        async with turn:
+            entries = await pages.history.entries(name)
+            if not entries:
+                await check_node(pages.ledger, pages.recent_state.fleet, name)
+            period, _ = await _read_period(pages, request, pages.scope(request))
+            return answer(await asyncio.to_thread(node_report, period, name, entries))
+
+    pages.add("GET", "/v1/report", report, Role.VIEWER, teams=True)
+    pages.add("GET", "/v1/report/node", node, Role.VIEWER)
+
+
+async def _read_period(
+    pages: Pages, request: web.Request, scope: JobScope
+) -> tuple[Period, list[str]]:
+    """Return what the ledger has of the requested period, and notes on what it may lack."""
+    ledger = pages.ledger
+    now = ledger.clock.wall()
+    until = min(now, number(request, "until", now, 0, WALL_MAX))
+    since = number(request, "since", max(0.0, until - DEFAULT_SECONDS), 0, WALL_MAX)
+    if since >= until:
+        raise Refusal(400, "query", "since must be in the past, and before until")
+    earliest = iso(max(0.0, since - OUTAGE_SECONDS_MAX))
+    stored = await ledger.incidents(ROWS_MAX, since=earliest)
+    notes = [f"only the newest {ROWS_MAX:,} incidents were read"] * (len(stored) == ROWS_MAX)
+    quarantined = read_leader_state((await ledger.leader_state()).council).recovery.quarantined
+    for name in set(quarantined.values()) - {one.incident for one in stored}:
+        stored += filter(None, [await ledger.incident(name)])
+    releases: dict[str, list[float]] = {}
+    for entry in reversed(await ledger.audit(ROWS_MAX, since=earliest, what="release")):
+        releases.setdefault(str(_target(entry)), []).append(_wall(entry))
+    taken_out = [
+        (_wall(entry), str(_target(entry)["node"]), str(entry.incident))
+        for entry in reversed(await ledger.audit(ROWS_MAX, since=earliest, what="action"))
+        if entry.action in ("quarantine", "drain") and not entry.dry_run
+    ]
+    own = await asyncio.to_thread(list, (one for one in stored if scope.is_touched_by(one.json)))
+    records = await asyncio.to_thread(read_records, own)
+    if len(records) < len(own):
+        notes.append(f"{len(own) - len(records)} incidents cannot be read and are left out")
+    period = Period(
+        site=pages.config.get(SiteSection).name,
+        nodes=len(pages.recent_state.fleet.nodes),
+        since=since,
+        until=until,
+        records=list(records.values()),
+        taken_out=taken_out,
+        releases=releases,
+        quarantined=quarantined,
+    )
+    return period, notes
+
+
+def _wall(entry: AuditRecord) -> float:
+    return datetime.fromisoformat(entry.wall).timestamp()
+
+
+def _target(entry: AuditRecord) -> Any:
+    return msgspec.json.decode(entry.target or b"null")

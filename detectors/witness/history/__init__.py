@@ -1,0 +1,1 @@
+"""A site's long history: how jobs spent their time, what nodes reported, and reports on both."""

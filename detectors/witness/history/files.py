@@ -1,0 +1,83 @@
+"""The files of a witness's history, in `<state_dir>/<witness>/history/`.
+
+`jobs-DAY.jsonl` has the spells that ended on a day (UTC), `nodes-DAY.jsonl` the entries of nodes,
+and `accounts.json` the time that is not divided yet. `FORMAT` has the number of this format.
+"""
+
+import contextlib
+from collections.abc import Iterable, Iterator
+from datetime import UTC, datetime
+from pathlib import Path
+from typing import Final, TypeVar
+
+import msgspec
+
+from detectors.witness.history.job_time import Account, Spell
+from detectors.witness.history.node_log import NodeEntry
+from outrider.atomic_files import replace_file
+from outrider.formats import check_format
+from outrider.wire import UNREADABLE
+
+FORMAT: Final = 1
+Row = TypeVar("Row", Spell, NodeEntry)
+
+
+class HistoryFiles:
+    """Reads and writes one folder. Methods block, and raise OSError."""
+
+    def __init__(self, folder: Path) -> None:
+        self.folder = folder
+
+    def read_accounts(self) -> list[Account]:
+        """Return the accounts as last written. Raises LaterFormatError."""
+        with contextlib.suppress(OSError, ValueError):
+            check_format(int((self.folder / "FORMAT").read_bytes()), FORMAT, str(self.folder))
+        try:
+            body = (self.folder / "accounts.json").read_bytes()
+            return msgspec.json.decode(body, type=list[Account])
+        except (OSError, *UNREADABLE):
+            return []
+
+    def write(self, spells: Iterable[Spell], entries: Iterable[NodeEntry], accounts: bytes) -> None:
+        """Append rows, then replace the accounts; a crash between the two repeats rows."""
+        self.folder.mkdir(parents=True, exist_ok=True, mode=0o700)
+        if not (self.folder / "FORMAT").exists():
+            replace_file(self.folder / "FORMAT", b"%d\n" % FORMAT)
+        rows: dict[str, list[bytes]] = {}
+        for spell in spells:
+            rows.setdefault(f"jobs-{_day(spell.end)}", []).append(msgspec.json.encode(spell))
+        for entry in entries:
+            rows.setdefault(f"nodes-{_day(entry.wall)}", []).append(msgspec.json.encode(entry))
+        for name, lines in rows.items():
+            with (self.folder / f"{name}.jsonl").open("ab") as file:
+                file.write(b"\n" + b"\n".join(lines))  # a torn line spoils no other
+        replace_file(self.folder / "accounts.json", accounts)
+
+    def delete_before(self, wall: float) -> None:
+        """Delete the files of the days before that of a time."""
+        for path in self.folder.glob("*-*.jsonl"):
+            if path.stem.partition("-")[2] < _day(wall):
+                path.unlink(missing_ok=True)
+
+    def spells(self, since: float) -> Iterator[Spell]:
+        """Yield the spells that ended on the day of a time or later, in the order of writing."""
+        return self._rows("jobs", since, Spell, b"")
+
+    def entries(self, node: str) -> Iterator[NodeEntry]:
+        """Yield all entries of a node, oldest first."""
+        return self._rows("nodes", 0.0, NodeEntry, b'"node":' + msgspec.json.encode(node))
+
+    def _rows(self, name: str, since: float, kind: type[Row], wanted: bytes) -> Iterator[Row]:
+        decoder = msgspec.json.Decoder(kind)
+        for path in sorted(self.folder.glob(f"{name}-*.jsonl")):
+            if path.stem.partition("-")[2] < _day(since):
+                continue
+            with contextlib.suppress(FileNotFoundError), path.open("rb") as file:
+                for line in file:
+                    if wanted in line:
+                        with contextlib.suppress(*UNREADABLE):
+                            yield decoder.decode(line)
+
+
+def _day(wall: float) -> str:
+    return datetime.fromtimestamp(max(0.0, wall), UTC).date().isoformat()

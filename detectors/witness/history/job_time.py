@@ -1,0 +1,206 @@
+"""Divide the time in which a job holds GPUs into training and the ways in which it is lost.
+
+Only steps that the job had not finished before count as training. The work is constant for each
+step of a job, whatever its number of ranks. Times are seconds since 1970.
+"""
+
+from collections.abc import Iterable, Mapping
+from statistics import median
+from typing import Final, Literal
+
+import msgspec
+
+#: `start`: before the first step; `restart`: between two attempts; `redo`: steps that are repeated;
+#: `pause`: no steps within an attempt; `unknown`: the job has never reported a step.
+Use = Literal["train", "start", "restart", "redo", "pause", "unknown"]
+
+#: Steps are a pause apart if they take this many times as long as usual, and the margin more.
+PAUSE_FACTOR: Final = 2.0
+PAUSE_MARGIN_SECONDS: Final = 1.0
+#: Recent intervals of steps whose median is the usual one.
+INTERVALS_MAX: Final = 21
+#: A longer time of one use is written in pieces.
+SPELL_SECONDS_MAX: Final = 3600.0
+#: A job that neither runs nor stands for this long has given its GPUs back.
+RELEASE_SECONDS: Final = 60.0
+#: Such a job is a new one if it comes back later than this, and so many are remembered.
+FORGET_SECONDS: Final = 86_400.0
+RELEASED_MAX: Final = 1_000
+
+
+class Spell(msgspec.Struct, kw_only=True, tag="job"):
+    """A time in which a job used its GPUs in one way."""
+
+    job: str
+    begin: float
+    end: float
+    gpus: int
+    use: Use
+
+
+class JobNow(msgspec.Struct, frozen=True, kw_only=True):
+    """What is known of a job at one moment. `holds`: it runs or stands; `finished`: ended well."""
+
+    launch: str
+    attempt: int
+    gpus: int
+    holds: bool = True
+    finished: bool = False
+
+
+class Account(msgspec.Struct, kw_only=True):
+    """The time of one run of a job.
+
+    Attributes:
+        until: up to when its time is divided; `seen`: when it was last known to hold its GPUs.
+        launch, attempt, step: of the newest step; -1: there was none. `best`: the highest step.
+        is_restarted: a later attempt has begun since.
+        spell: the newest, which may still grow.
+        trained, counted: GPU-seconds of training, and of every use but `unknown`.
+    """
+
+    job: str
+    began: float
+    until: float
+    seen: float
+    gpus: int
+    launch: str
+    attempt: int
+    step: int = -1
+    best: int = -1
+    intervals: list[float] = []
+    is_restarted: bool = False
+    is_released: bool = False
+    spell: Spell | None = None
+    trained: float = 0.0
+    counted: float = 0.0
+
+    def gap(self) -> Spell | None:
+        """Return the time since the last step, if that is more than a step takes."""
+        use: Use = "unknown" if self.step < 0 else "restart" if self.is_restarted else "pause"
+        seconds = self.seen - self.until
+        if seconds <= 0 or (use == "pause" and not _is_pause(seconds, self.usual_seconds())):
+            return None
+        return Spell(job=self.job, begin=self.until, end=self.seen, gpus=self.gpus, use=use)
+
+    def usual_seconds(self) -> float | None:
+        """Return the usual time from one step to the next."""
+        return median(self.intervals) if self.intervals else None
+
+    def goodput(self) -> float | None:
+        """Return the share of its GPU time that was training; None: it reports no steps."""
+        gap = self.gap()
+        counted = self.counted + (gap.gpus * (gap.end - gap.begin) if gap else 0.0)
+        return self.trained / counted if self.step >= 0 and counted > 0 else None
+
+
+class JobTime:
+    """The accounts of all jobs. `closed`: spells that are over, until the caller takes them."""
+
+    def __init__(self) -> None:
+        self.accounts: dict[str, Account] = {}
+        self.closed: list[Spell] = []
+
+    def add_step(
+        self, job: str, now: JobNow, wall: float, step: int, step_seconds: float | None
+    ) -> None:
+        """Divide the time up to a step that was finished at `wall`."""
+        account = self._account(job, now, wall - (step_seconds or 0.0))
+        is_restarted = (now.launch, now.attempt) != (account.launch, account.attempt)
+        begins_anew = now.launch != account.launch and step <= 1 < account.best
+        if begins_anew or (step < account.step and not is_restarted):
+            account.step = account.best = -1
+            account.began = account.until
+            account.trained = account.counted = 0.0
+            account.intervals = []
+        wall = max(wall, account.until)
+        seconds = wall - account.until
+        usual = account.usual_seconds() or step_seconds
+        lost: Use
+        if account.step < 0:
+            lost, work = "start", step_seconds or 0.0
+        elif is_restarted:
+            lost, work = "restart", (usual or 0.0) * max(1, step - account.best)
+        else:
+            steps = max(1, step - account.step)
+            expected = usual * steps if usual else None
+            lost, work = "pause", expected if expected and _is_pause(seconds, expected) else seconds
+            account.intervals = [*account.intervals[1 - INTERVALS_MAX :], seconds / steps]
+        self._add(account, lost, wall - min(work, seconds))
+        account.gpus = now.gpus
+        self._add(account, "train" if step > account.best else "redo", wall)
+        account.launch, account.attempt, account.is_restarted = now.launch, now.attempt, False
+        account.step = step
+        account.best = max(account.best, step)
+        account.seen = max(account.seen, wall)
+
+    def advance(self, jobs: Mapping[str, JobNow], wall: float) -> None:
+        """Note which jobs hold GPUs, and close the accounts of the others."""
+        for job, now in jobs.items():
+            if now.holds:
+                account = self._account(job, now, wall)
+                account.seen = max(account.seen, wall)
+                account.gpus = now.gpus
+                start = (now.launch, now.attempt)
+                account.is_restarted = start != (account.launch, account.attempt)
+        for job, account in list(self.accounts.items()):
+            has_finished = job in jobs and jobs[job].finished
+            if has_finished or wall - account.seen > RELEASE_SECONDS:
+                self._release(account)
+            if has_finished or wall - account.seen > FORGET_SECONDS:
+                del self.accounts[job]
+        released = [job for job, account in self.accounts.items() if account.is_released]
+        for job in released[:-RELEASED_MAX]:
+            del self.accounts[job]
+
+    def open_spells(self) -> Iterable[Spell]:
+        """Yield copies of the spells that may still grow."""
+        for account in self.accounts.values():
+            for spell in (account.spell, account.gap()):
+                if spell is not None:
+                    yield msgspec.structs.replace(spell)
+
+    def _account(self, job: str, now: JobNow, wall: float) -> Account:
+        account = self.accounts.get(job)
+        if account is None:
+            account = self.accounts[job] = Account(
+                job=job,
+                began=wall,
+                until=wall,
+                seen=wall,
+                gpus=now.gpus,
+                launch=now.launch,
+                attempt=now.attempt,
+            )
+        elif account.is_released:
+            account.is_released = False
+            account.until = account.seen = max(account.until, wall)
+        return account
+
+    def _release(self, account: Account) -> None:
+        if (gap := account.gap()) is not None:
+            self._add(account, gap.use, gap.end)
+        if account.spell is not None:
+            self.closed.append(account.spell)
+        account.spell = None
+        account.is_released = True
+
+    def _add(self, account: Account, use: Use, end: float) -> None:
+        begin = account.until
+        if end - begin < 1e-6:
+            return
+        account.until = end
+        account.counted += account.gpus * (end - begin) * (use != "unknown")
+        account.trained += account.gpus * (end - begin) * (use == "train")
+        spell = account.spell
+        is_same = spell is not None and (spell.use, spell.gpus) == (use, account.gpus)
+        if spell is not None and is_same and end - spell.begin <= SPELL_SECONDS_MAX:
+            spell.end = end
+            return
+        if spell is not None:
+            self.closed.append(spell)
+        account.spell = Spell(job=account.job, begin=begin, end=end, gpus=account.gpus, use=use)
+
+
+def _is_pause(seconds: float, usual_seconds: float | None) -> bool:
+    return seconds > PAUSE_FACTOR * (usual_seconds or 0.0) + PAUSE_MARGIN_SECONDS

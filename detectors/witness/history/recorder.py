@@ -1,0 +1,140 @@
+"""Record a witness's history from what it sees, and write it beside the event loop."""
+
+import asyncio
+import contextlib
+from collections.abc import Container, Mapping
+from pathlib import Path
+from typing import Final
+
+import msgspec
+
+from detectors.witness.history import node_log
+from detectors.witness.history.files import HistoryFiles
+from detectors.witness.history.job_time import JobNow, JobTime, Spell
+from detectors.witness.history.node_log import NodeEntry, NodeLog
+from detectors.witness.recent_state import JobHistory, RecentState, StepPoint
+from detectors.witness.views import JobStatus
+from outrider.clock import Clock
+from outrider.incidents import Standstill
+from outrider.signals import Signal
+
+ADVANCE_SECONDS: Final = 1.0
+WRITE_SECONDS: Final = 10.0
+#: Rows of each kind that wait for a disk that fails; older ones are dropped.
+WAITING_MAX: Final = 100_000
+
+
+class HistoryRecorder:
+    """The history of one witness.
+
+    Args:
+        folder: None: nothing is written.
+
+    Attributes:
+        standing: the jobs that stand; their GPUs count as held.
+        error: why the last write failed; empty: it did not.
+    """
+
+    def __init__(
+        self, recent: RecentState, clock: Clock, folder: Path | None = None, days: float = 1.0
+    ) -> None:
+        self.time = JobTime()
+        self.standing: Container[str] = ()
+        self.error = ""
+        self.files = HistoryFiles(folder) if folder else None
+        self._log = NodeLog(frozenset(node.node for node in recent.fleet.nodes))
+        self._recent = recent
+        self._clock = clock
+        self._days = days
+        recent.on_step = self._on_step
+
+    def recall(self) -> None:
+        """Continue the accounts of the process before this one. Raises LaterFormatError."""
+        if self.files is not None:
+            self.time.accounts = {one.job: one for one in self.files.read_accounts()}
+
+    def on_signal(self, signal: Signal) -> None:
+        """Note a signal."""
+        if signal.kind in node_log.KINDS:
+            self._log.add(signal, self._clock.wall())
+
+    def advance(self) -> None:
+        """Bring the accounts up to now."""
+        jobs = {history.job: self._job_now(history) for history in self._recent.listed()}
+        self.time.advance(jobs, self._clock.wall())
+
+    def job_states(self, standing: Mapping[str, Standstill]) -> dict[str, JobStatus]:
+        """Return the state of each listed job, with its age and goodput."""
+        states = self._recent.job_states(standing)
+        for job in states.keys() & self.time.accounts.keys():
+            account = self.time.accounts[job]
+            states[job] = msgspec.structs.replace(
+                states[job], began=round(account.began, 3), goodput=account.goodput()
+            )
+        return states
+
+    async def spells(self, since: float) -> list[Spell]:
+        """Return the spells that end after a time, by their beginning."""
+        self.advance()
+        unwritten = [*self.time.closed, *self.time.open_spells()]
+        written = self.files.spells(since) if self.files else ()
+
+        def merge() -> list[Spell]:
+            once = {(one.begin, one.job): one for one in (*written, *unwritten) if one.end > since}
+            return [once[key] for key in sorted(once)]
+
+        return await asyncio.to_thread(merge)
+
+    async def entries(self, node: str) -> list[NodeEntry]:
+        """Return all entries of a node, oldest first."""
+        unwritten = [entry for entry in self._log.new if entry.node == node]
+        written = await asyncio.to_thread(list, self.files.entries(node)) if self.files else []
+        return [*written, *(entry for entry in unwritten if entry not in written)]
+
+    async def run(self) -> None:
+        """Advance and write until cancelled."""
+        write_at = self._clock.monotonic() + WRITE_SECONDS
+        while True:
+            await asyncio.sleep(ADVANCE_SECONDS)
+            self.advance()
+            if self._clock.monotonic() >= write_at:
+                await self.write()
+                write_at = self._clock.monotonic() + WRITE_SECONDS
+
+    async def close(self) -> None:
+        """Write what is left, unless the disk hangs."""
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(2.0):
+                await self.write()
+
+    async def write(self) -> None:
+        """Write the new rows and the accounts; rows stay in memory until they are written."""
+        if self.files is None:
+            return
+        del self.time.closed[:-WAITING_MAX], self._log.new[:-WAITING_MAX]
+        spells, entries = list(self.time.closed), list(self._log.new)
+        accounts = msgspec.json.encode(list(self.time.accounts.values()))
+        oldest = self._clock.wall() - self._days * 86_400
+        try:
+            await asyncio.to_thread(self.files.write, spells, entries, accounts)
+            del self.time.closed[: len(spells)], self._log.new[: len(entries)]
+            await asyncio.to_thread(self.files.delete_before, oldest)
+        except OSError as error:
+            self.error = f"{self.files.folder}: {error.strerror}"
+        else:
+            self.error = ""
+
+    def _on_step(self, history: JobHistory, point: StepPoint) -> None:
+        if history.slots:
+            now = self._job_now(history)
+            self.time.add_step(history.job, now, point.wall, point.step, point.step_s)
+
+    def _job_now(self, history: JobHistory) -> JobNow:
+        state = history.state
+        return JobNow(
+            launch=history.launch,
+            attempt=history.attempt,
+            gpus=len(history.slots),
+            holds=state == "running" or (state != "ended" and history.job in self.standing),
+            finished=state == "ended",
+        )

@@ -1,0 +1,408 @@
+"""Compute the report of a period from spells, incidents and releases. Nothing here does I/O."""
+
+import math
+from bisect import bisect_left, bisect_right
+from collections import Counter, defaultdict
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from datetime import datetime
+from statistics import median
+from typing import Final
+
+import msgspec
+
+from detectors.witness.history.job_time import Spell
+from detectors.witness.history.node_log import NodeEntry
+from detectors.witness.incident_record import IncidentRecord
+from outrider.incidents import CONFIRMED
+
+#: Responses to faults that can stop a job, or ask for a repair.
+SERIOUS: Final = frozenset({"page", "drain", "restart"})
+#: How long before the last step an incident may have been opened that stopped the job, seconds.
+EARLY_SECONDS: Final = 2.0
+#: Widths of the chart's columns, seconds; the first is taken that needs no more than the maximum.
+COLUMN_SECONDS: Final = (10, 60, 300, 900, 3600, 21_600, 86_400, 604_800, 2_592_000)
+COLUMNS_MAX: Final = 60
+#: Lost time that no incident explains.
+OTHER_CAUSES: Final = {
+    "start": "start, before the first step",
+    "restart": "restart without an incident",
+    "redo": "restart without an incident",
+    "pause": "no steps: evaluation, checkpoint or unexplained",
+}
+
+
+class Share(msgspec.Struct, kw_only=True):
+    """The GPU-hours of a job, a team or the site.
+
+    Attributes:
+        gpu_hours: trained and lost together; `unknown_gpu_hours`: of jobs that report no steps.
+        goodput: trained, as a share of `gpu_hours`; None: unknown.
+        interruptions: times that a fault stopped a job; `mtbf_hours`: job hours for each.
+    """
+
+    name: str
+    team: str | None = None
+    gpu_hours: float = 0.0
+    trained_gpu_hours: float = 0.0
+    lost_gpu_hours: float = 0.0
+    unknown_gpu_hours: float = 0.0
+    job_hours: float = 0.0
+    goodput: float | None = None
+    interruptions: int = 0
+    mtbf_hours: float | None = None
+
+
+class Cause(msgspec.Struct, kw_only=True):
+    """GPU-hours lost to a fault class, or to one of `OTHER_CAUSES`. `times`: how often."""
+
+    cause: str
+    is_fault: bool
+    gpu_hours: float = 0.0
+    times: int = 0
+
+
+class Durations(msgspec.Struct, frozen=True, kw_only=True):
+    """Median and maximum over some incidents."""
+
+    incidents: int
+    median_seconds: float
+    longest_seconds: float
+
+
+class Offender(msgspec.Struct, frozen=True, kw_only=True):
+    """A node with several confirmed incidents. `faults`: class -> number."""
+
+    node: str
+    faults: dict[str, int]
+    last: float
+
+
+class Outage(msgspec.Struct, frozen=True, kw_only=True):
+    """A node that is out of service or needs a repair. `end` None: it still does."""
+
+    node: str
+    begin: float
+    end: float | None = None
+    fault: str
+    repair: str
+    incident: str
+
+
+class IncidentLine(msgspec.Struct, frozen=True, kw_only=True):
+    """An incident in a report."""
+
+    incident: str
+    opened: float
+    fault: str
+    subject: str
+    explanation: str
+    false_alarm: str | None = None
+
+
+class Column(msgspec.Struct, kw_only=True):
+    """One column of the chart."""
+
+    begin: float
+    trained_gpu_hours: float = 0.0
+    lost_gpu_hours: float = 0.0
+
+
+class Report(msgspec.Struct, frozen=True, kw_only=True):
+    """The report of a site. Times are seconds since 1970.
+
+    Attributes:
+        recorded_since: the first time in the period of which a job's time is known.
+        incidents: confirmed ones that were opened in the period, false alarms too.
+        refuted: suspicions that were never confirmed, and so woke no one.
+        waiting: nodes that wait for a repair now; `outages`: all that were out in the period.
+        notes: what the report cannot know.
+    """
+
+    site: str
+    since: float
+    until: float
+    nodes: int
+    recorded_since: float | None
+    total: Share
+    teams: list[Share]
+    jobs: list[Share]
+    causes: list[Cause]
+    column_seconds: float
+    columns: list[Column]
+    incidents: int
+    refuted: int
+    detection: Durations | None
+    recovery: Durations | None
+    offenders: list[Offender]
+    waiting: list[Outage]
+    outages: list[Outage]
+    false_alarms: list[IncidentLine]
+    notes: list[str] = []
+
+
+class NodeReport(msgspec.Struct, frozen=True, kw_only=True):
+    """The evidence on one node. `gpus`: the newest identity of each GPU that it ever reported."""
+
+    site: str
+    node: str
+    since: float
+    until: float
+    gpus: list[NodeEntry]
+    entries: list[NodeEntry]
+    incidents: list[IncidentLine]
+    outages: list[Outage]
+
+
+class Period(msgspec.Struct, frozen=True, kw_only=True):
+    """What a report is made from, besides spells and entries.
+
+    Attributes:
+        records: incidents that were open at some time in the period, or that hold a node now.
+        taken_out: (when, node, incident) of each quarantine and drain, in order.
+        releases: node -> when it was returned to service, in order.
+        quarantined: node -> its incident, now.
+    """
+
+    site: str
+    nodes: int
+    since: float
+    until: float
+    records: Sequence[IncidentRecord]
+    taken_out: Sequence[tuple[float, str, str]] = ()
+    releases: Mapping[str, Sequence[float]] = {}
+    quarantined: Mapping[str, str] = {}
+
+    def opened_in(self) -> list[IncidentRecord]:
+        """Return the incidents that were opened in the period, oldest first."""
+        found = [one for one in self.records if self.since <= _opened(one) <= self.until]
+        return sorted(found, key=_opened)
+
+
+def site_report(
+    period: Period, spells: Sequence[Spell], team_of: Callable[[str], str | None]
+) -> Report:
+    """Return the report of a period. `spells`: by their beginning."""
+    spells = [one for one in spells if one.end > period.since and one.begin < period.until]
+    first = max(period.since, spells[0].begin) if spells else None
+    total = Share(name=period.site)
+    jobs: dict[str, Share] = {}
+    teams: dict[str, Share] = {}
+    causes: dict[str, Cause] = {}
+    chart = _Chart(period.until if first is None else first, period.until)
+    for spell, fault in _with_faults(spells, period.records):
+        if spell.job not in jobs:
+            jobs[spell.job] = Share(name=spell.job, team=team_of(spell.job))
+        shares = [total, jobs[spell.job]]
+        if (team := jobs[spell.job].team) is not None:
+            shares.append(teams.setdefault(team, Share(name=team)))
+        begin, end = max(spell.begin, period.since), min(spell.end, period.until)
+        hours = (end - begin) / 3600
+        for share in shares:
+            _add(share, spell, hours, is_interruption=bool(fault) and spell.use != "redo")
+        chart.add(spell, begin, end)
+        if spell.use in OTHER_CAUSES:
+            name = fault or OTHER_CAUSES[spell.use]
+            cause = causes.setdefault(name, Cause(cause=name, is_fault=bool(fault)))
+            cause.gpu_hours += spell.gpus * hours
+            cause.times += spell.use != "redo"
+    opened = period.opened_in()
+    confirmed = [one for one in opened if "confirmed" in one.times]
+    real = [one for one in confirmed if not one.false_alarm]
+    outages = _outages(period)
+    return Report(
+        site=period.site,
+        since=period.since,
+        until=period.until,
+        nodes=period.nodes,
+        recorded_since=first,
+        total=total,
+        teams=sorted(teams.values(), key=lambda one: -one.gpu_hours),
+        jobs=sorted(jobs.values(), key=lambda one: -one.gpu_hours),
+        causes=sorted(causes.values(), key=lambda one: -one.gpu_hours),
+        column_seconds=chart.seconds,
+        columns=chart.columns,
+        incidents=len(confirmed),
+        refuted=sum(one.state == "refuted" for one in opened),
+        detection=_durations(one.detection for one in real),
+        recovery=_durations(one.recovery for one in real),
+        offenders=_offenders(real),
+        waiting=_waiting(period, outages),
+        outages=_within(period, outages),
+        false_alarms=[_line(one) for one in confirmed if one.false_alarm],
+    )
+
+
+def node_report(period: Period, node: str, entries: Iterable[NodeEntry]) -> NodeReport:
+    """Return the evidence on a node. `entries`: all of it, oldest first."""
+    known = [entry for entry in entries if entry.wall <= period.until]
+    gpus = {entry.values.get("uuid"): entry for entry in known if entry.kind == "gpu"}
+    about = [one for one in period.opened_in() if "confirmed" in one.times]
+    return NodeReport(
+        site=period.site,
+        node=node,
+        since=period.since,
+        until=period.until,
+        gpus=list(gpus.values()),
+        entries=[one for one in known if one.kind != "gpu" and one.wall >= period.since],
+        incidents=[_line(one) for one in about if node in _nodes_of(one)],
+        outages=[one for one in _within(period, _outages(period)) if one.node == node],
+    )
+
+
+def _add(share: Share, spell: Spell, hours: float, *, is_interruption: bool) -> None:
+    if spell.use == "unknown":
+        share.unknown_gpu_hours += spell.gpus * hours
+        return
+    share.job_hours += hours
+    share.gpu_hours += spell.gpus * hours
+    if spell.use == "train":
+        share.trained_gpu_hours += spell.gpus * hours
+    else:
+        share.lost_gpu_hours += spell.gpus * hours
+    share.interruptions += is_interruption
+    share.goodput = share.trained_gpu_hours / share.gpu_hours if share.gpu_hours else None
+    share.mtbf_hours = share.job_hours / share.interruptions if share.interruptions else None
+
+
+class _Chart:
+    def __init__(self, since: float, until: float) -> None:
+        fitting = (one for one in COLUMN_SECONDS if (until - since) / one <= COLUMNS_MAX)
+        self.seconds = float(next(fitting, (until - since) / COLUMNS_MAX))
+        self._first = since // self.seconds * self.seconds
+        count = math.ceil((until - self._first) / self.seconds) if until > since else 0
+        self.columns = [Column(begin=self._first + at * self.seconds) for at in range(count)]
+
+    def add(self, spell: Spell, begin: float, end: float) -> None:
+        first, last = (int((wall - self._first) // self.seconds) for wall in (begin, end))
+        for column in self.columns[first : last + 1]:
+            seconds = min(end, column.begin + self.seconds) - max(begin, column.begin)
+            if spell.use == "train":
+                column.trained_gpu_hours += spell.gpus * seconds / 3600
+            elif spell.use != "unknown":
+                column.lost_gpu_hours += spell.gpus * seconds / 3600
+
+
+def _with_faults(
+    spells: Sequence[Spell], records: Iterable[IncidentRecord]
+) -> Iterable[tuple[Spell, str | None]]:
+    """Yield each spell with the fault that stopped its job.
+
+    That is the first whose restart was ordered during the spell, or else the first serious one that
+    was opened in it. Repeated steps have the fault of the stop before them.
+    """
+    ordered: defaultdict[str, list[tuple[float, str]]] = defaultdict(list)
+    opened: defaultdict[str, list[tuple[float, str]]] = defaultdict(list)
+    for record in records:
+        if "confirmed" not in record.times or record.details.merged_into:
+            continue
+        for job in record.restarts if "restart" in record.times else ():
+            ordered[job].append((_wall(record, "restart"), record.fault))
+        if record.response in SERIOUS:
+            for job in {record.subject.job or "", *(record.details.jobs or ())}:
+                opened[job].append((_opened(record), record.fault))
+    for times in (*ordered.values(), *opened.values()):
+        times.sort()
+    last: dict[str, str | None] = {}
+    for spell in spells:
+        if spell.use in ("restart", "pause", "start"):
+            found = _first_in(ordered[spell.job], spell) if spell.use != "pause" else None
+            last[spell.job] = found or _first_in(opened[spell.job], spell)
+        yield spell, last.get(spell.job) if spell.use in OTHER_CAUSES else None
+
+
+def _first_in(times: list[tuple[float, str]], spell: Spell) -> str | None:
+    """Return the first fault during a spell, or else the last just before it."""
+    at = bisect_left(times, (spell.begin,))
+    if at < len(times) and times[at][0] <= spell.end:
+        return times[at][1]
+    return times[at - 1][1] if at and times[at - 1][0] >= spell.begin - EARLY_SECONDS else None
+
+
+def _durations(parts: Iterable[Mapping[str, float] | None]) -> Durations | None:
+    totals = [one["total"] for one in parts if one]
+    if not totals:
+        return None
+    return Durations(
+        incidents=len(totals), median_seconds=median(totals), longest_seconds=max(totals)
+    )
+
+
+def _offenders(records: Iterable[IncidentRecord]) -> list[Offender]:
+    by_node: defaultdict[str, list[IncidentRecord]] = defaultdict(list)
+    for record in records:
+        if record.subject.node and _is_of_machine(record) and not record.details.merged_into:
+            by_node[record.subject.node].append(record)
+    return [
+        Offender(node=node, faults=dict(Counter(one.fault for one in own)), last=_opened(own[-1]))
+        for node, own in sorted(by_node.items(), key=lambda item: (-len(item[1]), item[0]))
+        if len(own) > 1
+    ]
+
+
+def _outages(period: Period) -> list[Outage]:
+    """Return the times from a quarantine or drain to the node's next release, oldest first."""
+    found: dict[tuple[str, float | None], Outage] = {}
+    records = {one.incident: one for one in period.records}
+    for begin, node, incident in period.taken_out:
+        later = period.releases.get(node, ())
+        at = bisect_right(later, begin)
+        end = later[at] if at < len(later) else None
+        if incident in records:
+            found.setdefault((node, end), _outage(records[incident], node, begin, end))
+    return list(found.values())
+
+
+def _within(period: Period, outages: Iterable[Outage]) -> list[Outage]:
+    return [
+        one for one in outages if one.begin < period.until and (one.end or math.inf) > period.since
+    ]
+
+
+def _waiting(period: Period, outages: Iterable[Outage]) -> list[Outage]:
+    """Return the nodes that are quarantined or drained, or have an open fault that pages."""
+    waiting = {one.node: one for one in outages if one.end is None}
+    for record in sorted(period.records, key=_opened):
+        is_due = record.state in CONFIRMED and record.response in SERIOUS and _is_of_machine(record)
+        for node in _nodes_of(record):
+            if is_due or period.quarantined.get(node) == record.incident:
+                waiting.setdefault(node, _outage(record, node, _opened(record), None))
+    return sorted(waiting.values(), key=lambda one: (one.begin, one.node))
+
+
+def _outage(record: IncidentRecord, node: str, begin: float, end: float | None) -> Outage:
+    return Outage(
+        node=node,
+        begin=begin,
+        end=end,
+        fault=record.fault,
+        repair=record.repair,
+        incident=record.incident,
+    )
+
+
+def _line(record: IncidentRecord) -> IncidentLine:
+    return IncidentLine(
+        incident=record.incident,
+        opened=_opened(record),
+        fault=record.fault,
+        subject=" ".join(f"{key} {value}" for key, value in record.subject.names().items()),
+        explanation=record.explanation,
+        false_alarm=record.false_alarm,
+    )
+
+
+def _is_of_machine(record: IncidentRecord) -> bool:
+    return record.culprit in ("gpu", "node", "nic", "link")
+
+
+def _nodes_of(record: IncidentRecord) -> list[str]:
+    return [record.subject.node] if record.subject.node else record.details.members or []
+
+
+def _opened(record: IncidentRecord) -> float:
+    return datetime.fromisoformat(record.opened).timestamp()
+
+
+def _wall(record: IncidentRecord, event: str) -> float:
+    """Return when something happened; `times` are on the leader's clock."""
+    return datetime.fromisoformat(record.wall).timestamp() + record.times[event] - record.t

@@ -1,0 +1,192 @@
+"""Invent two weeks of past for the demo's site, so that its report has something to show."""
+
+import random
+import time
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Final, NamedTuple
+
+from detectors.witness.history.files import HistoryFiles
+from detectors.witness.history.job_time import Spell, Use
+from detectors.witness.history.node_log import NodeEntry
+from detectors.witness.incident_record import IncidentRecord
+from detectors.witness.ledger import make_ledger
+from detectors.witness.ledger.protocol import Commit, LeaderState
+from detectors.witness.ledger_writes import LedgerWrites
+from outrider.catalogue import FAULTS
+from outrider.config.ledger import LedgerSection
+from outrider.config.site import Config
+from outrider.config.witness import WitnessSection
+from outrider.incidents import (
+    Action,
+    ActionName,
+    ActionTarget,
+    ChangeDetails,
+    Evidence,
+    IncidentChange,
+    NodeTarget,
+    OperatorEvent,
+    RestartTarget,
+    State,
+    short_hash,
+)
+from outrider.signals import Subject
+
+DAYS: Final = 14
+#: Far above a real site's, which is about 0.0065.
+FAILURES_A_NODE_DAY: Final = 0.02
+REPAIR_SECONDS: Final = (2 * 3600.0, 40 * 3600.0)
+HOLDER: Final = "demo"
+
+
+class PastFault(NamedTuple):
+    """A kind of fault: the time until it is confirmed, the work that is repeated, its Xid."""
+
+    fault: str
+    detect_seconds: float
+    redo_seconds: float = 0.0
+    xid: int | None = None
+
+
+KINDS: Final = (
+    PastFault("gpu.fallen_off_bus", 0.4, xid=79),
+    PastFault("gpu.fallen_off_bus", 0.6, xid=79),
+    PastFault("gpu.ecc_uncontained", 0.5, xid=95),
+    PastFault("node.lost", 35.0),
+    PastFault("job.hang", 600.0),
+    PastFault("job.loss_nan", 4.0, 900.0),
+)
+
+
+class Past:
+    """The spells, entries and ledger writes of a past that ends now."""
+
+    def __init__(self, chance: random.Random, gpus: int) -> None:
+        self.spells: list[Spell] = []
+        self.entries: list[NodeEntry] = []
+        self.writes: list[LedgerWrites] = []
+        self._records: dict[str, IncidentRecord] = {}
+        self._chance = chance
+        self._gpus = gpus
+        self._now = time.time()
+
+    def add_job(self, job: str, nodes: list[str]) -> None:
+        """Let a job train and fail. Its second node fails more often than the others."""
+        chance = self._chance
+        wall = self._now - DAYS * 86_400
+
+        def spend(use: Use, seconds: float) -> float:
+            end = min(wall + seconds, self._now)
+            gpus = len(nodes) * self._gpus
+            self.spells.append(Spell(job=job, begin=wall, end=end, gpus=gpus, use=use))
+            return end
+
+        wall = spend("start", 300.0)
+        while True:
+            seconds = chance.expovariate(FAILURES_A_NODE_DAY * len(nodes) / 86_400)
+            if wall + seconds > self._now - 3600:
+                spend("train", self._now - wall)
+                return
+            wall = spend("train", seconds)
+            kind = chance.choice(KINDS)
+            node = nodes[1] if chance.random() < 0.25 else chance.choice(nodes)
+            restart_seconds = chance.uniform(120, 420)
+            self._add_incident(job, node, kind, wall, restart_seconds)
+            wall = spend("restart", kind.detect_seconds + restart_seconds)
+            if kind.redo_seconds:
+                wall = spend("redo", kind.redo_seconds)
+
+    def _add_incident(
+        self, job: str, node: str, kind: PastFault, began: float, restart_seconds: float
+    ) -> None:
+        name = short_hash(job, began)
+        entry = FAULTS[kind.fault]
+        is_of_job = kind.fault.startswith("job.")
+        gpu = self._chance.randrange(self._gpus) if kind.xid else None
+        subject = Subject(job=job) if is_of_job else Subject(node=node, gpu=gpu)
+        confirmed = began + kind.detect_seconds
+        text = "Invented for the demo's past."
+        evidence = Evidence(
+            t=began, kind="node_report", subject=subject, effect="confirm", text=text
+        )
+
+        def change(t: float, state: State) -> IncidentChange:
+            return IncidentChange(
+                t=t,
+                event="confirmed" if state is State.CONFIRMED else "resolved",
+                incident=name,
+                fault=kind.fault,
+                culprit="app" if is_of_job else "gpu" if kind.xid else "node",
+                subject=subject,
+                response="restart",
+                repair=entry.repair,
+                layers=("hardware",),
+                votes={},
+                evidence=(evidence,),
+                explanation=f"{entry.summary} {text}",
+                details=ChangeDetails(
+                    incarnation="past", state=state, since=confirmed, decisive=True, jobs=[job]
+                ),
+            )
+
+        def order(action: ActionName, target: ActionTarget) -> Action:
+            return Action(
+                t=confirmed,
+                decision_id=short_hash(name, action),
+                incident=name,
+                action=action,
+                target=target,
+                fence=0,
+                deadline_seconds=1.0,
+            )
+
+        writes = self._turn(confirmed)
+        writes.add_decision(change(confirmed, State.CONFIRMED))
+        if not is_of_job:
+            writes.add_decision(order("quarantine", NodeTarget(node=node)))
+        writes.add_decision(order("restart", RestartTarget(job=job, attempt=1)))
+        self._records = writes.records
+        resolved = confirmed + restart_seconds
+        self._turn(resolved).add_decision(change(resolved, State.RESOLVED))
+        if not is_of_job:
+            repaired = min(self._now, resolved + self._chance.uniform(*REPAIR_SECONDS))
+            release = OperatorEvent(kind="release", target=node, who="demo", reason="repaired")
+            self._turn(repaired).add_command(release)
+        if kind.xid:
+            values: dict[str, int | str] = {"code": str(kind.xid)}
+            self.entries.append(
+                NodeEntry(node=node, wall=began, kind="xid", gpu=gpu, text=text, values=values)
+            )
+
+    def _turn(self, wall: float) -> LedgerWrites:
+        state = LeaderState(fence=0, council=None, verdicts={}, claims={})
+        self.writes.append(LedgerWrites(state, self._records, {}, wall, wall, 1.0))
+        return self.writes[-1]
+
+
+async def write_past(config: Config, jobs: Mapping[str, list[str]], gpus: int) -> None:
+    """Write a past into a new site's ledger and histories. `jobs`: name -> nodes."""
+    past = Past(random.Random(1), gpus)  # noqa: S311 - faults, not secrets
+    for job, nodes in jobs.items():
+        past.add_job(job, nodes)
+    section = config.get(WitnessSection)
+    for member in section.members:
+        files = HistoryFiles(Path(section.state_dir) / member.name / "history")
+        files.write(past.spells, past.entries, b"[]")
+    turns = sorted(past.writes, key=lambda writes: writes.now)
+    ledger = make_ledger(config.get(LedgerSection))
+    await ledger.open()
+    try:
+        lease = await ledger.acquire("leader", HOLDER)
+        assert lease is not None  # no witness has started yet
+        commit = Commit(
+            term=lease.term,
+            fence_before=0,
+            fence=0,
+            incidents=tuple(one for writes in turns for one in writes.incidents),
+            audit=tuple(one for writes in turns for one in writes.audit),
+        )
+        await ledger.commit(commit, HOLDER)
+        await ledger.resign("leader", HOLDER)
+    finally:
+        await ledger.close()

@@ -1,0 +1,180 @@
+"""How a job's time is divided, from the signals that a witness gets, and over its restarts."""
+
+from collections import Counter
+
+import pytest
+from witness_doubles import FLEET
+
+from detectors.witness.history import node_log
+from detectors.witness.history.recorder import HistoryRecorder
+from detectors.witness.recent_state import RecentState
+from outrider.clock import ManualClock
+from outrider.fleet import Fleet
+from outrider.formats import LaterFormatError
+from outrider.signals import Signal
+
+
+class Site:
+    """One witness's view of a job `j` with two ranks, whose steps take 10 s."""
+
+    def __init__(self, folder):
+        self.folder = folder
+        self.clock = ManualClock(100.0)
+        self.attempt, self.launch = 1, "a"
+        self.start_witness()
+
+    def start_witness(self):
+        self.recent = RecentState(Fleet(nodes=FLEET.nodes), self.clock)
+        self.history = HistoryRecorder(self.recent, self.clock, self.folder, days=3)
+        self.history.recall()
+        self.start(self.attempt, self.launch)
+
+    def tell(self, kind, value, rank=0, **data):
+        data |= {"attempt": self.attempt, "launch": self.launch}
+        self.recent.on_signal(Signal(t=0, kind=kind, job="j", rank=rank, value=value, data=data))
+
+    def start(self, attempt, launch="a"):
+        self.attempt, self.launch = attempt, launch
+        self.tell("job", attempt, slots=[["n1", 0], ["n2", 0]])
+        self.history.advance()
+
+    def wait(self, seconds):
+        for _ in range(seconds):
+            self.clock.advance(1.0)
+            self.recent.on_heartbeat(Signal(t=0, kind="heartbeat", node="n1"))
+            self.history.advance()
+
+    def train(self, first, last, every=1):
+        for step in range(first, last + 1, every):
+            self.wait(10 * every)
+            self.tell("step", step, step_s=10.0)
+
+    def end(self, code):
+        for rank in (0, 1):
+            self.tell("process_exit", code, rank)
+
+    async def seconds(self):
+        found = Counter()
+        for spell in await self.history.spells(0):
+            assert spell.gpus == 2
+            found[spell.use] += round(spell.end - spell.begin)
+        return dict(found)
+
+    def goodput(self):
+        return self.history.job_states({})["j"].goodput
+
+
+@pytest.fixture
+def site(tmp_path):
+    return Site(tmp_path / "history")
+
+
+async def test_only_new_steps_count_as_training(site):
+    site.wait(30)
+    site.train(0, 9)
+    site.wait(5)
+    site.end(-9)
+    site.wait(15)
+    site.start(2)
+    site.wait(20)
+    site.train(7, 14)
+    site.wait(60)  # an evaluation
+    site.train(15, 15)
+    expected = {"start": 30, "train": 160, "restart": 40, "redo": 30, "pause": 60}
+    assert await site.seconds() == expected
+    assert site.goodput() == pytest.approx(0.5)
+
+
+async def test_a_job_that_reports_every_tenth_step_has_no_pauses(site):
+    site.train(0, 0)
+    site.train(10, 100, every=10)
+    assert await site.seconds() == {"train": 1010}
+
+
+@pytest.mark.parametrize(("stands", "lost"), [(True, {"pause": 600}), (False, {})])
+async def test_a_failed_job_loses_time_while_it_stands(site, stands, lost):
+    site.train(0, 9)
+    site.end(1)
+    site.history.standing = {"j"} if stands else set()
+    site.wait(600)
+    assert await site.seconds() == {"train": 100, **lost}
+
+
+async def test_a_job_without_steps_has_no_goodput(site):
+    site.wait(300)
+    assert (await site.seconds(), site.goodput()) == ({"unknown": 300}, None)
+
+
+@pytest.mark.parametrize("code", [0, 1])
+async def test_a_new_run_under_an_old_name_repeats_nothing(site, code):
+    site.train(0, 9)
+    site.end(code)
+    site.wait(600)
+    site.start(1, "b")
+    site.train(0, 4)
+    assert (await site.seconds(), site.goodput()) == ({"train": 150}, 1.0)
+
+
+async def test_steps_that_a_witness_missed_are_training(site):
+    site.train(0, 499)
+    await site.history.write()
+    site.train(500, 502)  # then it is killed
+    site.clock.advance(1000)
+    site.start_witness()
+    site.train(603, 604)
+    assert await site.seconds() == {"train": 6050}
+
+
+async def test_a_torn_line_and_repeated_rows_change_nothing(site):
+    site.wait(30)
+    site.train(0, 9)
+    await site.history.write()
+    (path,) = site.folder.glob("jobs-*")
+    path.write_bytes(path.read_bytes() * 2 + b'\n{"type":"job","jo')
+    site.end(0)
+    site.wait(1)
+    await site.history.write()
+    assert await site.seconds() == {"start": 30, "train": 100}
+    site.clock.advance(5 * 86_400)
+    await site.history.write()
+    assert not path.exists()
+
+
+async def test_rows_wait_for_a_disk_that_fails(site):
+    site.folder.touch()
+    site.wait(30)
+    site.train(0, 0)
+    await site.history.write()
+    assert "history" in site.history.error
+    site.folder.unlink()
+    await site.history.write()
+    site.start_witness()
+    assert await site.seconds() == {"start": 30, "train": 10}
+
+
+def test_files_of_a_later_release_are_refused(site):
+    site.folder.mkdir()
+    (site.folder / "FORMAT").write_text("2\n")
+    with pytest.raises(LaterFormatError):
+        site.start_witness()
+
+
+async def test_a_nodes_log_has_changes_only_and_is_bounded(site):
+    def tell(kind, value=None, **data):
+        site.history.on_signal(Signal(t=0, kind=kind, node="n1", gpu=3, value=value, data=data))
+
+    for corrected, uncorrected in ((0, 0), (1, 0), (2, 0), (2, 1), (2, 1)):
+        tell("ecc", corrected=corrected, uncorrected=uncorrected, scope="aggregate")
+        tell("gpu_count", 8, gpus=[{"gpu": 3, "serial": "165"}])
+    await site.history.write()
+    for _ in range(1000):
+        tell("xid", 13)
+    entries = await site.history.entries("n1")
+    assert Counter(one.kind for one in entries) == {
+        "gpu": 1,
+        "ecc": 2,
+        "xid": node_log.DAILY_MAX,
+        "more": 1,
+    }
+    assert entries[2].values == {"scope": "aggregate", "corrected": 2, "uncorrected": 1}
+    assert await site.history.entries("n2") == []

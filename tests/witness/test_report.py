@@ -1,0 +1,216 @@
+"""The report of a period, from the ledger and the history to the terminal and the page."""
+
+import asyncio
+import json
+import time
+from dataclasses import replace
+
+import msgspec
+import pytest
+from aiohttp.test_utils import TestServer
+from click.testing import CliRunner
+from witness_doubles import FLEET, action, change
+
+from dashboards.report.command import report
+from detectors.witness import commands
+from detectors.witness.api import operators, reports
+from detectors.witness.api.server import Access, Pages
+from detectors.witness.history.job_time import Spell
+from detectors.witness.history.node_log import NodeEntry
+from detectors.witness.history.recorder import HistoryRecorder
+from detectors.witness.ledger.protocol import Commit
+from detectors.witness.ledger_writes import LedgerWrites
+from detectors.witness.metrics import Histograms, Metrics
+from detectors.witness.recent_state import RecentState
+from outrider.config.policy import Policy
+from outrider.config.security import SecuritySection, write_secret
+from outrider.config.site import read_config
+from outrider.errors import OutriderError
+from outrider.incidents import OperatorEvent
+
+HOUR = 3600.0
+MARKUP = "vision-<b>[red]"
+
+
+class Site:
+    """A witness's routes over a ledger and a history. Times are hours ago."""
+
+    def __init__(self, ledger, folder):
+        self.ledger, self.folder = ledger, folder
+        self.now = time.time()
+        self.records = {}
+        self.history = HistoryRecorder(RecentState(FLEET, ledger.clock), ledger.clock, folder / "h")
+        for name in ("viewer", "operator", "team", "agent"):
+            write_secret(folder / name)
+
+    def configure(self, port, viewer="viewer"):
+        (self.folder / "site.toml").write_text(f"""
+[[witness.members]]
+name = "w1"
+http_port = {port}
+heartbeat_port = 2
+[security]
+viewer_token_file = "{viewer}"
+operator_token_file = "operator"
+agent_token_file = "agent"
+[[security.teams]]
+name = "vision"
+jobs = ["vision-*"]
+viewer_token_file = "team"
+""")
+        return read_config(self.folder / "site.toml")
+
+    def spend(self, job, gpus, *parts):
+        """Add spells from hours ago and uses in turn, ending with hours ago."""
+        walls = [self.now - ago * HOUR for ago in parts[::2]]
+        for at, use in enumerate(parts[1::2]):
+            spell = Spell(job=job, begin=walls[at], end=walls[at + 1], gpus=gpus, use=use)
+            self.history.time.closed.append(spell)
+
+    async def decide(self, ago, *events):
+        state = await self.ledger.leader_state()
+        writes = LedgerWrites(state, self.records, {}, -ago * HOUR, self.now - ago * HOUR, 1.0)
+        for event in events:
+            if isinstance(event, OperatorEvent):
+                writes.add_command(event)
+            elif isinstance(event, msgspec.Struct):
+                details = msgspec.structs.replace(event.details, since=writes.now - 2, jobs=["j1"])
+                writes.add_decision(msgspec.structs.replace(event, t=writes.now, details=details))
+            else:
+                writes.add_decision(replace(event, t=writes.now))
+        self.records = writes.records
+        term = (await self.ledger.acquire("leader", "w1-1")).term
+        written = {"incidents": tuple(writes.incidents), "audit": tuple(writes.audit)}
+        await self.ledger.commit(Commit(term=term, fence_before=0, fence=0, **written), "w1-1")
+
+    async def lose_node(self, name, ago, hours):
+        orders = [action(one, one + name, incident=name) for one in ("quarantine", "restart")]
+        await self.decide(ago, change("confirmed", name), *orders)
+        await self.decide(ago - hours, change("resolved", name))
+
+    async def run(self, command, *options):
+        arguments = ["--config", str(self.folder / "site.toml"), *options]
+        done = await asyncio.to_thread(
+            CliRunner().invoke, command, arguments, catch_exceptions=False
+        )
+        return done.stdout
+
+
+@pytest.fixture
+async def site(ledger, tmp_path):
+    """Return a site where n2 was lost twice under j1, and was repaired after the first time."""
+    made = Site(ledger, tmp_path)
+    made.spend("j1", 16, 100, "train", 50, "restart", 49, "redo", 48.5, "train", 10)
+    made.spend("j1", 16, 10, "restart", 9.5, "train", 5, "pause", 4, "train", 0)
+    made.spend(MARKUP, 8, 20, "start", 19, "train", 0)
+    made.spend("silent", 8, 3, "unknown", 0)
+    await made.lose_node("first", 49.99, 1)
+    await made.decide(30, OperatorEvent(kind="release", target="n2", who="ada"))
+    await made.lose_node("second", 9.99, 0.5)
+    await made.decide(2, change("confirmed", "wrong"))
+    await made.decide(1, OperatorEvent(kind="false_alarm", target="wrong", who="ada"))
+    await made.decide(1, change("resolved", "wrong"))
+    config = made.configure(1)
+    access = Access.from_section(config.get(SecuritySection), None)
+    pages = Pages(access, config, ledger, None, RecentState(FLEET, ledger.clock), made.history)
+    operators.add_routes(pages, Metrics(list, Histograms()), FLEET, Policy())
+    reports.add_routes(pages)
+    async with TestServer(pages.application(10_000)) as server:
+        made.port = server.port
+        made.configure(server.port)
+        yield made
+
+
+async def test_sums_up_a_week(site):
+    found = json.loads(await site.run(report, "--json"))
+    assert [
+        (one["cause"][:9], round(one["gpu_hours"]), one["times"]) for one in found["causes"]
+    ] == [
+        ("node.lost", 32, 2),
+        ("no steps:", 16, 1),
+        ("start, be", 8, 1),
+    ]
+    total = found["total"]
+    assert total["goodput"] == pytest.approx(1 - 56 / 1760)
+    assert (total["mtbf_hours"], total["unknown_gpu_hours"]) == pytest.approx((60, 24))
+    assert sum(one["lost_gpu_hours"] for one in found["columns"]) == pytest.approx(56)
+    assert [(one["name"], round(one["goodput"], 3)) for one in found["teams"]] == [("vision", 0.95)]
+    assert found["jobs"][-1]["goodput"] is None
+    assert (found["incidents"], [one["incident"] for one in found["false_alarms"]]) == (
+        3,
+        ["wrong"],
+    )
+    assert found["detection"] == {"incidents": 2, "median_seconds": 2.0, "longest_seconds": 2.0}
+    assert found["recovery"]["longest_seconds"] == pytest.approx(HOUR)
+    assert [(one["node"], one["faults"]) for one in found["offenders"]] == [
+        ("n2", {"node.lost": 2})
+    ]
+    assert [one["incident"] for one in found["waiting"]] == ["second"]
+    repaired = found["outages"][0]
+    assert repaired["end"] - repaired["begin"] == pytest.approx(19.99 * HOUR)
+
+
+async def test_a_period_cuts_spells_and_selects_incidents_and_audit(site):
+    period = ("--since", "49.5h", "--until", "40h", "--json")
+    found = json.loads(await site.run(report, *period))
+    assert (found["total"]["gpu_hours"], found["total"]["lost_gpu_hours"]) == pytest.approx(
+        (152, 16), abs=0.5
+    )
+    assert [one["cause"] for one in found["causes"]] == ["node.lost"]
+    lines = (await site.run(commands.incidents, *period)).splitlines()
+    assert [json.loads(line)["incident"] for line in lines] == ["first"]
+    lines = (
+        await site.run(commands.audit, "--since", "40h", "--until", "20h", "--json")
+    ).splitlines()
+    assert [json.loads(line)["what"] for line in lines] == ["release"]
+
+
+async def test_names_stay_text_in_the_terminal_and_the_page(site, tmp_path):
+    text = await site.run(report)
+    assert "96.8 %" in text and MARKUP in text and "24 GPU-hours of jobs that report no" in text
+    await site.run(report, "--html", str(tmp_path / "week.html"))
+    page = (tmp_path / "week.html").read_text()
+    assert page.count("<svg") == 2 and "vision-&lt;b&gt;" in page
+    assert not any(part in page for part in ("<b>", "<script", "http", "src="))
+
+
+async def test_a_period_without_records_is_not_healthy(site):
+    text = await site.run(report, "--since", "30d", "--until", "20d")
+    assert "Goodput          unknown" in text and "no job's time is recorded" in text
+
+
+async def test_a_team_gets_its_own_jobs_only(site):
+    site.configure(site.port, viewer="team")
+    found = json.loads(await site.run(report, "--json"))
+    assert ([one["name"] for one in found["jobs"]], found["incidents"], found["waiting"]) == (
+        [MARKUP],
+        0,
+        [],
+    )
+    with pytest.raises(OutriderError, match="refuses"):
+        await site.run(report, "--node", "n2")
+
+
+async def test_a_nodes_evidence_has_its_serial_number_however_old(site):
+    entries = [
+        NodeEntry(node="n2", wall=site.now - 500 * HOUR, kind="gpu", values={"serial": "1650001"}),
+        NodeEntry(node="n2", wall=site.now - 400 * HOUR, kind="xid", values={"code": "13"}),
+        NodeEntry(node="n2", wall=site.now - 10 * HOUR, kind="xid", values={"code": "79"}),
+    ]
+    site.history.files.write([], entries, b"[]")
+    text = await site.run(report, "--node", "n2")
+    assert "1650001" in text and "code 79" in text and "code 13" not in text and "second" in text
+
+
+@pytest.mark.parametrize(
+    ("options", "message"),
+    [
+        (("--node", "n12"), "unknown node 'n12'"),
+        (("--since", "1h", "--until", "2h"), "1h is not before 2h"),
+        (("--since", "last week"), "is not a time"),
+        (("--html", "/nowhere/week.html"), "cannot be written"),
+    ],
+)
+async def test_names_what_is_wrong(site, options, message):
+    with pytest.raises(OutriderError, match=message):
+        await site.run(report, *options)
