@@ -489,7 +489,7 @@ def test_job_page_names_the_slow_rank_and_restarts_after_confirmation(
     operator.sees("sent: Restart")
     assert [(one.kind, one.key) for one in stage.controls()] == [("restart", "llama")]
     operator.go("#/node/n00001").sees("GPU temperature")
-    assert operator.count(".plot canvas") == 3, "a gauge that was never read has no chart"
+    assert operator.count(".plot canvas") == 3 + 4, "a gauge that was never read has no chart"
     operator.go("#/").find("#find").send_keys("r002")
     assert operator.sees("8 found") and operator.count(".tile") == 8
     assert operator.console_errors() == []

@@ -102,9 +102,11 @@ def test_a_repaired_node_takes_the_place_of_its_spare(refills: bool) -> None:
     driver = shared(spares=1, refill_spares=refills, brake_nodes=100)
     driver.vote_faulty("n1")
     report_job(driver, "A", 2, ("n0", 0), ("n9", 0))
-    driver.wait(3.0)
+    driver.wait(120.0)  # the votes against it expire
+    driver.command("false_alarm", driver.executed("restart")[0].incident)  # no steps end it here
     driver.command("release", "n1")
     next_leader(driver)
+    report_job(driver, "A", 2, ("n0", 0), ("n9", 0))
     driver.vote_faulty("n2")
     spares = [item.to for action in driver.executed("restart") for item in action.replace]
     assert spares == ["n9", "n1" if refills else None]

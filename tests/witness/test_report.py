@@ -53,6 +53,7 @@ heartbeat_port = 2
 viewer_token_file = "{viewer}"
 operator_token_file = "operator"
 agent_token_file = "agent"
+heartbeat_key_file = "agent"
 [[security.teams]]
 name = "vision"
 jobs = ["vision-*"]
