@@ -16,7 +16,7 @@ from detectors.core.rulebook import add_rules
 from detectors.core.rules.base import Deadline, RuleContext
 from detectors.core.state import ClusterState
 from detectors.core.suspicions import SuspicionTable
-from detectors.core.thresholds import HINDSIGHT, LIVE
+from detectors.core.thresholds import HINDSIGHT, LIVE, Thresholds
 from outrider.catalogue.codes import CodeBook
 from outrider.config.policy import Policy
 from outrider.fleet import Fleet
@@ -40,6 +40,7 @@ class Engine:
         witnesses: names of all witnesses.
         codes: the catalogue's Xids with the site's overrides; None: without overrides.
         hindsight: the signals are a finished record; see `detectors.core.thresholds`.
+        thresholds: in place of those that `hindsight` chooses.
     """
 
     def __init__(
@@ -51,12 +52,13 @@ class Engine:
         codes: CodeBook | None = None,
         *,
         hindsight: bool = False,
+        thresholds: Thresholds | None = None,
     ) -> None:
         self.policy = policy
         self.witness = witness
         self.witnesses = witnesses
         self.cluster = ClusterState(fleet)
-        thresholds = HINDSIGHT if hindsight else LIVE
+        thresholds = thresholds or (HINDSIGHT if hindsight else LIVE)
         self.suspicions = SuspicionTable(witness, policy.vote_seconds, thresholds)
         self.rules = RuleList()
         self._deadline = Deadline()

@@ -37,6 +37,7 @@ class Suspicion:
 
     Attributes:
         since: when the suspicion began, seconds.
+        seen: when a rule last found it, seconds.
         sure: this witness alone would act on the evidence.
         decisive: the evidence needs no second layer.
         ends: when it is forgotten, seconds; None: when it is retracted.
@@ -53,6 +54,7 @@ class Suspicion:
     reason: str
     reason_code: str
     since: float
+    seen: float = 0.0
     sure: bool
     decisive: bool
     verdict: Verdict = Verdict.FAULTY
@@ -69,6 +71,7 @@ class Suspicion:
         self.subject |= newer.subject
         if newer.whole_node:
             self.subject = self.subject.without("gpu", "pci", "uuid", "rank")
+        self.seen = newer.seen
         self.verdict = newer.verdict
         self.sure = newer.sure
         self.decisive = newer.decisive
@@ -160,6 +163,7 @@ class SuspicionTable:
             subject=subject,
             incarnation=incarnation,
             since=now,
+            seen=now,
             sure=sure or not self.thresholds.needs_second_layer,
             ends=now + lasts if lasts is not None and self.thresholds.is_ongoing else None,
             culprit=culprit or entry.culprit,

@@ -5,7 +5,7 @@ holds all that will ever be known, and the verdicts on it are only read. The rul
 both; every difference between them is a field here. What a site may set is in `[detection]`.
 """
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from math import inf
 from typing import Final
 
@@ -114,4 +114,12 @@ HINDSIGHT: Final = Thresholds(
     flat_reports_max=10,
     resume_losses=3,
     slow_steps_response="watch",
+)
+
+#: Weeks of a store's series are finished too, but have as many readings as a live witness gets.
+HISTORY: Final = replace(
+    HINDSIGHT,
+    gpu_readings=LIVE.gpu_readings,
+    gpu_window_seconds=LIVE.gpu_window_seconds,
+    gpu_flood_seconds=LIVE.gpu_flood_seconds,
 )

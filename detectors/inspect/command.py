@@ -12,7 +12,7 @@ from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from dataclasses import replace
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
 import click
 import msgspec
@@ -20,6 +20,7 @@ import msgspec
 from detectors.core.rules.gpu_xid_cases import PRECEDENCE
 from detectors.inspect.context import Context, load_context
 from detectors.inspect.findings import EVIDENCE_MAX, EvidenceLine, Finding, finding, strongest_first
+from detectors.inspect.history.options import HistoryOptions, history_options
 from detectors.inspect.kinds import (
     KINDS,
     analyzer_of,
@@ -54,7 +55,7 @@ FILES_MAX: Final = 20_000
 
 
 @click.command()
-@click.argument("files", nargs=-1, required=True, type=click.Path(path_type=Path))
+@click.argument("files", nargs=-1, type=click.Path(path_type=Path))
 @click.option(
     "--kind", type=click.Choice(list(KINDS)), help="Kind of the files; guessed if not given."
 )
@@ -67,6 +68,7 @@ FILES_MAX: Final = 20_000
 @config_option
 @click.option("--all", "show_all", is_flag=True, help="Show findings with response `ignore` too.")
 @click.option("--json", "as_json", is_flag=True, help="One JSON object per finding and line.")
+@history_options
 def inspect(
     files: tuple[Path, ...],
     kind: str | None,
@@ -74,24 +76,31 @@ def inspect(
     config: Path | None,
     show_all: bool,
     as_json: bool,
+    **of_history: Any,
 ) -> int:
-    """Find incidents in logs, dumps, metrics pages and traces.
+    """Find incidents in logs, dumps, metrics pages, traces and Prometheus.
 
     FILES are files, folders or - for standard input; files packed with gzip, bzip2, xz or zstd are
     read directly. Section [catalogue] of the configuration overrides codes and messages, and
     [detection] sets the limits for GPUs, loss and pace. The exit status is 1 if a finding needs an
     operator or an action, 0 if none does, and 2 if a file cannot be read or is not understood.
     Lines that report something serious but cannot be read in full count as a finding.
+
+    With --prometheus, or with saved answers of query_range as FILES, it lists the incidents of that
+    time by date, with what Outrider would have done. Section [prometheus] has further settings.
     """
+    past = HistoryOptions(**of_history)
+    past.check(has_files=bool(files))
+    inputs = [str(file) for file in files] or ["the store"]
     try:
-        return _inspect(files, kind, context_file, config, show_all=show_all, as_json=as_json)
+        return _inspect(files, kind, context_file, config, past, show_all=show_all, as_json=as_json)
     except (OutriderError, click.ClickException, click.Abort, BrokenPipeError):
         raise
     except OSError as error:
-        name = error.filename or str(files[0])
+        name = error.filename or inputs[0]
         raise InputError(f"cannot be read: {error.strerror or error}", file=name) from None
     except Exception as error:
-        names = ", ".join(map(str, files[:3])) + (" .." if len(files) > 3 else "")
+        names = ", ".join(inputs[:3]) + (" .." if len(files) > 3 else "")
         _report_bug(names, kind or "any kind", error)
         return 2
 
@@ -101,6 +110,7 @@ def _inspect(
     kind: str | None,
     context_file: Path | None,
     config: Path | None,
+    past: HistoryOptions,
     *,
     show_all: bool,
     as_json: bool,
@@ -114,8 +124,22 @@ def _inspect(
         context = replace(
             context, overrides=site.get(CatalogueSection), reading_limits=site_policy(site)
         )
-    groups, is_complete = _open_by_kind(_find_files(files), kind)
+    groups, is_complete = _open_by_kind(_find_files(files), kind) if files else ({}, True)
     opened = [source for sources in groups.values() for source in sources]
+    if groups.keys() <= {"query_range"}:
+        from detectors.inspect.history.trial import inspect_history
+
+        return inspect_history(
+            opened,
+            past,
+            config,
+            context,
+            is_complete=is_complete,
+            show_all=show_all,
+            as_json=as_json,
+        )
+    if past.wants_jobs:
+        raise InputError("sacct's jobs need --prometheus, or only answers of query_range as files")
     with _progress(groups) as progress:
         for source in opened:
             source.on_progress(progress)

@@ -41,6 +41,7 @@ KINDS: Final[dict[str, str]] = {
     "report": "detectors.inspect.report:analyze",
     "trace": "detectors.inspect.trace:analyze",
     "loss_history": "detectors.inspect.loss_history:analyze",
+    "query_range": "detectors.inspect.history.from_files:analyze",
 }
 
 
@@ -88,6 +89,11 @@ _SECTIONS: Final = re.compile(
     r'^==> \S+ (?:rank \S+ pid|kernel)|^Process \d+: |"pg_|^Communicators|"communicators_count"',
     re.MULTILINE,
 )
+#: An answer of Prometheus's HTTP API, also with sorted keys.
+_ANSWER: Final = re.compile(
+    rb'(?:\xef\xbb\xbf)?\s*\{(?:\s*"status": *"(?:success|error)",[^{]{0,200}?)?\s*'
+    rb'(?:"data": *\{\s*"result(?:Type)?":|"errorType":)'
+)
 _TRACE: Final = re.compile(r'^\s*\{"kind": ?"fleet"|"t": ?[\d.]+.{0,40}"kind": ?"\w+"')
 #: What only a training job's log has; without it the guess is a weak one.
 _SURELY_TRAIN: Final = re.compile(
@@ -119,6 +125,8 @@ def guess_kind(source: Source) -> str | None:
     head = source.head
     if head[:1] == b"\x80" and head[1:2] in b"\x02\x03\x04\x05":
         return "dump"
+    if _ANSWER.match(head):
+        return "query_range"
     if is_history(head):
         return "loss_history"
     text = source.head_text

@@ -9,37 +9,26 @@ from itertools import pairwise
 from statistics import median
 from typing import Final
 
-from detectors.core.rules.port_counters import ERROR_RATES, RETRAINS
 from detectors.inspect.context import Context, normal_pci
 from detectors.inspect.findings import EvidenceLine
 from detectors.inspect.metrics_table import Device, Series, Table
-from outrider.parsers.dcgm import HARDWARE_THERMAL_BIT, POWER_BRAKE_BIT, SLOWDOWN_BIT
+from detectors.prometheus.measures import (
+    BOOT_SECONDS,
+    FULL_SHARE,
+    GPU_COUNTERS,
+    GPU_STATE,
+    PORT_ACTIVE,
+    PORT_COUNTERS,
+    PORT_DOWN,
+    RATE_SHARE,
+    REASON_BITS,
+    REASON_SERIES,
+    THROTTLED_SHARE,
+    counter_name,
+)
 from outrider.signals import Signal, SignalData
 
 SignalLine = tuple[Signal, EvidenceLine]
-
-#: Counters of ports that the core's rules read.
-_COUNTERS: Final = frozenset(
-    {*ERROR_RATES, *RETRAINS, "downed", "carrier_changes", "pause_sent", "pause_received"}
-    | {
-        "sequence_errors",
-        "ack_timeouts",
-        "receive_discards",
-        "out_of_buffer",
-        "remote_errors",
-        "uncorrectable_lane",
-    }
-)
-#: Port states of InfiniBand (sysfs `state`): 1 down, 2 init, 3 armed, 4 active, 5 active deferred.
-_ACTIVE: Final = (4, 5)
-_DOWN: Final = 1
-#: A port that runs below this share of its peers' rate came up at a lower speed.
-RATE_SHARE: Final = 0.9
-#: Free share of a file system below which the next snapshot will not fit, as for the collector
-#: `disks`.
-FULL_SHARE: Final = 0.01
-#: A boot time that moved by more is a boot; less is the clock being set.
-BOOT_SECONDS: Final = 60.0
 
 
 def signals(table: Table, context: Context) -> list[SignalLine]:
@@ -126,7 +115,7 @@ def _is_up(port: Device, value: float | None) -> bool | None:
         return None
     if port.one("state") is None:
         return value > 0
-    return True if value in _ACTIVE else False if value == _DOWN else None
+    return True if value in PORT_ACTIVE else False if value == PORT_DOWN else None
 
 
 def _at(series: Series, t: float) -> float | None:
@@ -183,9 +172,9 @@ def _counters(port: Device) -> Iterator[SignalLine]:
     A counter that began again, or came back to its old value after its exporter did, has not grown.
     """
     for (measure, part), series in port.series.items():
-        if measure not in _COUNTERS or not series.growth:
+        if measure not in PORT_COUNTERS or not series.growth:
             continue
-        name = _counter_name(measure, part)
+        name = counter_name(measure, part)
         total = 0.0
         peak = series.values[0]
         lively = False
@@ -204,37 +193,6 @@ def _counters(port: Device) -> Iterator[SignalLine]:
             if grown or lively:
                 yield _port_signal(port, t, "port_counters", {name: total}), _line(series, at)
             lively = grown > 0
-
-
-#: Measure -> the kernel's name of a counter that means it.
-_NAMES: Final = {
-    "symbol": "symbol_error",
-    "crc": "rx_crc_errors_phy",
-    "receive_errors": "port_rcv_errors",
-    "remote_errors": "port_rcv_remote_physical_errors",
-    "uncorrectable": "fec_uncorrectable_blocks",
-    "recovery": "link_error_recovery",
-    "integrity": "local_link_integrity_errors",
-    "overrun": "excessive_buffer_overrun_errors",
-    "downed": "link_downed",
-    "pause_sent": "tx_pause",
-    "pause_received": "rx_pause",
-    "receive_discards": "rx_discards_phy",
-    "ack_timeouts": "local_ack_timeout_err",
-}
-_SEQUENCE_NAMES: Final = (("_adp_", "roce_adp_retrans"), ("implied", "implied_nak_seq_err"))
-
-
-def _counter_name(measure: str, part: str) -> str:
-    """Return the counter's name as an agent would send it, apart for each series of one measure."""
-    if measure == "uncorrectable_lane":
-        return f"fec_uncorrectable_blocks_lane_{''.join(filter(str.isdecimal, part[-3:]))}"
-    if measure == "sequence_errors":
-        own = (name for word, name in _SEQUENCE_NAMES if word in part)
-        return next(own, "packet_seq_err")
-    if measure in ("pause_sent", "pause_received") and "prio" in part:
-        return f"{_NAMES[measure][:2]}_prio{part.partition('prio')[2][:1]}_pause"
-    return _NAMES.get(measure, measure)
 
 
 def _modules(port: Device, devices: list[Device]) -> Iterator[SignalLine]:
@@ -374,49 +332,6 @@ def _mount(host: Device, measure: str, mount: str, series: Series) -> tuple[Sign
     return None
 
 
-#: Measures of a GPU's state -> keys of `gpu_state`.
-_STATE: Final = (
-    "temp_c",
-    "memory_temp_c",
-    "power_w",
-    "power_limit_w",
-    "util",
-    "sm_mhz",
-    "sm_mhz_max",
-    "recovery_action",
-)
-#: Measure of a counter -> kind of signal, key in `data`, and what else the signal says.
-_GPU_COUNTERS: Final[dict[str, tuple[str, str, dict[str, str]]]] = {
-    "ecc_corrected": ("ecc", "corrected", {"scope": "volatile"}),
-    "ecc_uncorrected": ("ecc", "uncorrected", {"scope": "volatile"}),
-    "ecc_corrected_life": ("ecc", "corrected", {"scope": "aggregate"}),
-    "ecc_uncorrected_life": ("ecc", "uncorrected", {"scope": "aggregate"}),
-    "remap_corrected": ("row_remap", "corrected", {}),
-    "remap_uncorrected": ("row_remap", "uncorrected", {}),
-    "remap_pending": ("row_remap", "pending", {}),
-    "remap_failed": ("row_remap", "failed", {}),
-    "nvlink_crc": ("nvlink", "crc", {}),
-    "nvlink_replay": ("nvlink", "replay", {}),
-    "nvlink_recovery": ("nvlink", "recovery", {}),
-    "nvlinks_down": ("nvlink", "down", {}),
-    "pcie_replay": ("pcie", "replay", {}),
-}
-#: Bits of the clocks event reasons -> names, as the collector `nvml` sends them.
-_REASONS: Final = {
-    SLOWDOWN_BIT: "hw_slowdown",
-    0x20: "sw_thermal",
-    HARDWARE_THERMAL_BIT: "hw_thermal",
-    POWER_BRAKE_BIT: "power_brake",
-}
-#: Reasons that have a series of their own (Outrider's agent).
-_REASON_SERIES: Final = {
-    "throttled_hw_thermal": "hw_thermal",
-    "throttled_sw_thermal": "sw_thermal",
-    "throttled_hw_power_brake": "power_brake",
-    "throttled_power_brake": "power_brake",
-}
-#: Share of the time held back by heat from which it matters; the counter is in nanoseconds.
-THROTTLED_SHARE: Final = 0.05
 #: The rules need two readings of a state, so the state of a single scrape is repeated after this.
 AGAIN_SECONDS: Final = 30.0
 
@@ -507,9 +422,9 @@ def _gpu_counters(device: Device) -> Iterator[SignalLine]:
     """Yield counters when they changed, and their last value, as a collector does."""
     pending = device.one("remap_pending")
     for (measure, part), series in device.series.items():
-        if measure not in _GPU_COUNTERS:
+        if measure not in GPU_COUNTERS:
             continue
-        kind, name, more = _GPU_COUNTERS[measure]
+        kind, name, more = GPU_COUNTERS[measure]
         data: SignalData = dict(more)
         if kind == "ecc":
             data["where"] = part
@@ -528,7 +443,7 @@ def _gpu_counters(device: Device) -> Iterator[SignalLine]:
 
 def _gpu_states(device: Device) -> Iterator[SignalLine]:
     """Yield the GPU's state at each scrape; that of a single scrape twice."""
-    names = [*_STATE, "throttle", "thermal_ns", *_REASON_SERIES]
+    names = [*GPU_STATE, "throttle", "thermal_ns", *REASON_SERIES]
     shown = {name: series for name in names if (series := device.one(name)) is not None}
     if not shown:
         return
@@ -538,7 +453,7 @@ def _gpu_states(device: Device) -> Iterator[SignalLine]:
     }
     times = sorted({t for series in shown.values() for t, _, _ in series.points})
     evidence = next(iter(shown.values()))
-    for name in ("throttle", "sm_mhz", "temp_c", *_REASON_SERIES):
+    for name in ("throttle", "sm_mhz", "temp_c", *REASON_SERIES):
         evidence = shown.get(name, evidence)
         if name in shown:
             break
@@ -546,7 +461,7 @@ def _gpu_states(device: Device) -> Iterator[SignalLine]:
     for t in times:
         data: SignalData = {
             name: value
-            for name in _STATE
+            for name in GPU_STATE
             if name in values and (value := values[name].get(t)) is not None
         }
         reasons = _reasons(values, t, before)
@@ -564,12 +479,12 @@ def _reasons(
     values: dict[str, dict[float, float]], t: float, before: float | None
 ) -> list[str] | None:
     """Return what holds the clock back at a scrape; None: the page does not say."""
-    known = [name for name in ("throttle", "thermal_ns", *_REASON_SERIES) if name in values]
+    known = [name for name in ("throttle", "thermal_ns", *REASON_SERIES) if name in values]
     if not known:
         return None
     mask = int(values.get("throttle", {}).get(t, 0))
-    reasons = [name for bit, name in _REASONS.items() if mask & bit]
-    reasons += [name for series, name in _REASON_SERIES.items() if values.get(series, {}).get(t)]
+    reasons = [name for bit, name in REASON_BITS.items() if mask & bit]
+    reasons += [name for series, name in REASON_SERIES.items() if values.get(series, {}).get(t)]
     thermal = values.get("thermal_ns", {})
     if before is not None and t in thermal and before in thermal:
         held = (thermal[t] - thermal[before]) / 1e9 / (t - before)

@@ -10,6 +10,7 @@ from msgspec import UNSET, UnsetType
 
 from detectors.core.council import Council
 from detectors.core.engine import Engine
+from detectors.core.thresholds import Thresholds
 from detectors.replay.trace import TraceSignal
 from outrider.catalogue.codes import CodeBook
 from outrider.config.policy import Policy
@@ -258,6 +259,7 @@ class Replay:
         codes: the catalogue's codes with the site's overrides.
         hindsight: the signals come from a finished log or page, not from a recording of what
             witnesses received; see `Engine`.
+        thresholds: those of the engines, in place of those that `hindsight` chooses.
     """
 
     def __init__(
@@ -267,10 +269,19 @@ class Replay:
         codes: CodeBook | None = None,
         *,
         hindsight: bool = False,
+        thresholds: Thresholds | None = None,
     ) -> None:
         self.fleet = fleet
         self.engines = {
-            name: Engine(fleet, policy, name, fleet.witnesses, codes, hindsight=hindsight)
+            name: Engine(
+                fleet,
+                policy,
+                name,
+                fleet.witnesses,
+                codes,
+                hindsight=hindsight,
+                thresholds=thresholds,
+            )
             for name in fleet.witnesses
         }
         self.council = Council(fleet, policy, fleet.witnesses, hindsight=hindsight)

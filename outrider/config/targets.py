@@ -6,6 +6,17 @@ from msgspec import Struct
 
 from outrider.config.paths import SitePath, SiteProgram
 
+#: Node conditions of NVSentinel and node-problem-detector that mean a failure.
+FAILURE_CONDITIONS = (
+    "*IsNotHealthy",
+    "Gpu*Watch",
+    "Gpu*Error",
+    "SysLogs*",
+    "KernelDeadlock",
+    "ReadonlyFilesystem",
+    "XfsShutdown",
+)
+
 
 class Target(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """A receiver of webhooks, signed as Standard Webhooks prescribe (`webhooks.md`)."""
@@ -177,15 +188,7 @@ class KubernetesTarget(Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     #: Types or reasons of node conditions that mean a failure while they are true; `*` matches any
     #: text. Events with such a type or reason are warnings. The defaults are those of NVSentinel
     #: and node-problem-detector.
-    failure_conditions: tuple[str, ...] = (
-        "*IsNotHealthy",
-        "Gpu*Watch",
-        "Gpu*Error",
-        "SysLogs*",
-        "KernelDeadlock",
-        "ReadonlyFilesystem",
-        "XfsShutdown",
-    )
+    failure_conditions: tuple[str, ...] = FAILURE_CONDITIONS
     #: Types of webhooks to send (`webhooks.md`). Empty: all that this kind of target supports.
     types: tuple[str, ...] = ()
     #: Time-out of one request, in seconds. More than 0.

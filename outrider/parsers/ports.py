@@ -116,11 +116,11 @@ _HOST: Final[dict[str, str]] = {
     "up": "scrape_up",
 }
 #: Virtual network interfaces, which carry no training traffic.
-_VIRTUAL: Final = re.compile(
+VIRTUAL: Final = re.compile(
     r"(?:lo|docker|veth|cali|cilium|flannel|cni|virbr|tunl|kube|br-|dummy|tap|ovs)"
 )
 #: File systems that are normally full or read-only.
-_NO_DISK: Final = frozenset(
+NO_DISK: Final = frozenset(
     {
         "tmpfs",
         "squashfs",
@@ -153,7 +153,7 @@ def port_measure(name: str, labels: dict[str, str]) -> str | None:
         return "uncorrectable_lane" if labels.get("kind") == "uncorrectable_blocks" else None
     if name in _NETWORK:
         device = labels.get("device") or labels.get("nic") or ""
-        return None if _VIRTUAL.match(device) else _NETWORK[name]
+        return None if VIRTUAL.match(device) else _NETWORK[name]
     return None
 
 
@@ -206,7 +206,7 @@ def host_measure(name: str, labels: dict[str, str]) -> tuple[str, str] | None:
         if name == "outrider_host_edac_errors_total":
             return f"memory_{labels.get('kind', '')}", labels.get("controller", "")
         return None
-    if measure.startswith(("disk", "inodes")) and labels.get("fstype") in _NO_DISK:
+    if measure.startswith(("disk", "inodes")) and labels.get("fstype") in NO_DISK:
         return None
     if measure == "scrape_up":
         return measure, f"{labels.get('job', '')} {labels.get('instance', '')}".strip()

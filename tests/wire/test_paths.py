@@ -27,6 +27,11 @@ copies_dir = "to/it"
 state_dir = "to/it"
 metrics_tls_cert = "to/it"
 metrics_tls_key = "to/it"
+[prometheus]
+token_file = "to/it"
+login_file = "to/it"
+ca_file = "to/it"
+cert_file = "to/it"
 [collectors]
 sysfs_root = "to/it"
 proc_root = "to/it"

@@ -56,7 +56,7 @@ PAUSES_PER_SECOND: Final = 1000.0
 #: Packets a second that a host drops because it takes them too slowly.
 DISCARDS_PER_SECOND: Final = 10.0
 #: Measure -> growth per second that is too much.
-_LIMITS: Final = {
+LIMITS: Final = {
     **{measure: limit for measure, (limit, _) in (ERROR_RATES | TRANSPORT_RATES).items()},
     "pause_sent": PAUSES_PER_SECOND,
     "pause_received": PAUSES_PER_SECOND,
@@ -204,7 +204,7 @@ class PortCounters:
             if count >= FLAPS:
                 self._errors(port, name, text, now)
             return
-        limit = _LIMITS.get(measure)
+        limit = LIMITS.get(measure)
         if limit is None:
             return
         self._unfinished.pop((port, name), None)

@@ -1,0 +1,1 @@
+"""A site's past: the incidents in weeks of series, and the jobs that they hit."""

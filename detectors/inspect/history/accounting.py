@@ -1,0 +1,139 @@
+"""Slurm's accounting: the jobs that `sacct` lists. Source: sacct(1)."""
+
+import os
+import re
+import subprocess
+from dataclasses import dataclass, field
+from datetime import datetime
+from typing import Final
+
+from outrider.errors import InputError
+from outrider.parsers.hostlist import expand
+
+#: The name comes last: it may contain the delimiter.
+FIELDS: Final = "JobID,User,State,Start,End,NodeList,AllocTRES,JobName"
+#: `--duplicates` lists each run of a job that was requeued.
+COMMAND: Final = ("sacct", "--allusers", "--allocations", "--duplicates", "--parsable2")
+COMMAND_SECONDS: Final = 300.0
+#: One call covers a week: the database daemon refuses answers that are too large.
+CALL_SECONDS: Final = 7 * 86_400
+_NEEDED: Final = ("JobID", "State", "Start", "End", "NodeList")
+_GPUS: Final = re.compile(r"gres/gpu(:[^=,]+)?=(\d{1,9})")
+_NO_TIME: Final = ("Unknown", "None", "")
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class JobRun:
+    """One run of a job, from `start` to `end` (Unix times; None: it runs).
+
+    `gpus` is None if the accounting does not count them.
+    """
+
+    job: str
+    name: str
+    user: str
+    state: str
+    start: float
+    end: float | None
+    nodelist: str
+    gpus: int | None
+
+    @property
+    def nodes(self) -> list[str]:
+        """The names of its nodes."""
+        return expand(self.nodelist)
+
+
+@dataclass(slots=True)
+class Accounting:
+    """All runs, and the rows that could not be read."""
+
+    runs: dict[tuple[str, float], JobRun] = field(default_factory=dict)
+    unread: list[str] = field(default_factory=list)
+
+    def add(self, text: str, source: str) -> None:
+        """Add what `sacct --parsable2` printed. Steps and jobs that never started are left out.
+
+        Raises:
+            InputError: it is not such a table, or lacks a column.
+        """
+        header, *rows = text.lstrip().split("\n")
+        columns = header.strip().upper().replace("JOBIDRAW", "JOBID").split("|")
+        if missing := [name for name in _NEEDED if name.upper() not in columns]:
+            why = f"lacks the column {missing[0]}: save `{' '.join(COMMAND)} --format {FIELDS}`"
+            raise InputError(why, file=source)
+        bad = []
+        for number, line in enumerate(rows, 2):
+            try:
+                run = _run(_cells(columns, line)) if line.strip() else None
+            except (ValueError, OverflowError, OSError):
+                bad.append(number)
+                continue
+            if run is not None:
+                self.runs[run.job, run.start] = run
+        if bad:
+            self.unread.append(f"{len(bad)} of the rows of {source}, first line {bad[0]}")
+
+
+def _cells(columns: list[str], line: str) -> dict[str, str]:
+    cells = line.split("|")
+    if "JOBNAME" in columns and (extra := len(cells) - len(columns)) > 0:
+        at = columns.index("JOBNAME")
+        cells[at : at + extra + 1] = ["|".join(cells[at : at + extra + 1])]
+    return dict(zip(columns, cells, strict=True))
+
+
+def _run(row: dict[str, str]) -> JobRun | None:
+    if "." in row["JOBID"] or row["START"] in _NO_TIME or row["NODELIST"] == "None assigned":
+        return None
+    expand(row["NODELIST"])
+    counts = _GPUS.findall(row.get("ALLOCTRES", ""))
+    total = next((int(count) for kind, count in counts if not kind), None)
+    return JobRun(
+        job=row["JOBID"],
+        name=row.get("JOBNAME", ""),
+        user=row.get("USER", ""),
+        state=row["STATE"].partition(" ")[0],
+        start=_time(row["START"]),
+        end=None if row["END"] in _NO_TIME else _time(row["END"]),
+        nodelist=row["NODELIST"],
+        gpus=total or sum(int(count) for _, count in counts) or None,
+    )
+
+
+def _time(text: str) -> float:
+    """Read a Unix time, or a date in this machine's zone."""
+    date = datetime.fromtimestamp(int(text)) if text.isdecimal() else datetime.fromisoformat(text)
+    return date.timestamp()
+
+
+def ask_sacct(start: float, end: float) -> Accounting:
+    """Return the jobs that ran between two Unix times.
+
+    Raises:
+        InputError: sacct is not there, fails or does not end.
+    """
+    found = Accounting()
+    for since in range(int(start), int(end) + 1, CALL_SECONDS):
+        span = (since, min(since + CALL_SECONDS, end + 1))
+        first, last = (f"{datetime.fromtimestamp(t):%Y-%m-%dT%H:%M:%S}" for t in span)
+        try:
+            done = subprocess.run(
+                [*COMMAND, "--starttime", first, "--endtime", last, "--format", FIELDS],
+                env=os.environ | {"SLURM_TIME_FORMAT": "%s"},
+                stdin=subprocess.DEVNULL,
+                capture_output=True,
+                text=True,
+                errors="replace",
+                timeout=COMMAND_SECONDS,
+                check=False,
+            )
+        except OSError as error:
+            raise InputError(f"cannot be run: {error.strerror}", file="sacct") from None
+        except subprocess.TimeoutExpired:
+            raise InputError(f"did not end within {COMMAND_SECONDS:g} s", file="sacct") from None
+        if done.returncode:
+            said = done.stderr.strip().rpartition("\n")[2][:200]
+            raise InputError(f"exit status {done.returncode}: {said}", file="sacct")
+        found.add(done.stdout, "sacct")
+    return found

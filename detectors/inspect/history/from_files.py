@@ -1,0 +1,104 @@
+"""The kind `query_range`: saved answers of Prometheus's HTTP API. Every sample is replayed."""
+
+from collections import Counter
+from collections.abc import Iterable, Iterator, Sequence
+from itertools import pairwise
+from typing import Final
+
+import msgspec
+
+from detectors.inspect.context import Context
+from detectors.inspect.findings import Finding
+from detectors.inspect.history.episodes import NodeHistory
+from detectors.inspect.history.records import Gap, History
+from detectors.inspect.sources import Source
+from detectors.prometheus.answers import Answer, Result, Series
+from detectors.prometheus.channels import channel_of
+from detectors.prometheus.client import one_line
+from detectors.prometheus.node_names import UNAME, NodeNames, Target
+from detectors.prometheus.node_signals import NodeSignals
+from outrider.catalogue.codes import CodeBook
+from outrider.cli.plurals import counted
+from outrider.errors import InputError
+from outrider.fleet import Node
+from outrider.wire import UNREADABLE
+
+#: Shorter times without a sample are not listed, seconds.
+GAP_SECONDS_MIN: Final = 3600.0
+NAMES_SHOWN: Final = 5
+#: Decoded, a file takes about ten times its size.
+FILE_BYTES_MAX: Final = 256 << 20
+#: 2200 as a Unix time; a later one is in milliseconds, or damaged.
+_T_MAX: Final = 7.3e9
+
+
+def analyze(sources: Sequence[Source], context: Context) -> list[Finding]:
+    """Return the incidents of saved answers that come with files of other kinds."""
+    history = read_files(sources, context, ())
+    for text in [*history.notes, *(f"Not read: {one}" for one in history.unread)]:
+        sources[0].note(text)
+    return [incident.finding() for incident in history.incidents]
+
+
+def read_files(sources: Sequence[Source], context: Context, fleet: Iterable[Node]) -> History:
+    """Return what the answers hold together.
+
+    Raises:
+        InputError: a file is no such answer, or none has a series that the rules know.
+    """
+    name = sources[0].name if len(sources) == 1 else f"{len(sources)} files"
+    history = History(name, 0.0, 0.0)
+    everything = [series for source in sources for series in _series(source, history)]
+    names = NodeNames(fleet)
+    known = []
+    unknown: Counter[str] = Counter()
+    for series in everything:
+        metric = series.metric.get("__name__", "")
+        if metric == UNAME:
+            names.learn(series.metric)
+        elif channel_of(metric, series.metric):
+            known.append(series)
+        else:
+            unknown[one_line(metric) or "results without a name"] += len(series.values)
+    if not known:
+        why = "has no series that Outrider knows: save a metric by its name, without a function"
+        raise InputError(why, file=name)
+    if unknown:
+        shown = ", ".join(sorted(unknown)[:NAMES_SHOWN]) + " .." * (len(unknown) > NAMES_SHOWN)
+        history.notes.append(f"No rule reads {counted(unknown.total(), 'sample')}: {shown}.")
+    history.start = min(series.values[0][0] for series in known)
+    history.end = max(series.values[-1][0] for series in known)
+    by_node: dict[str, list[Series]] = {}
+    for series in known:
+        by_node.setdefault(names.of(Target.of(series.metric)), []).append(series)
+    codes = CodeBook(context.overrides)
+    for node, own in sorted(by_node.items()):
+        signals = NodeSignals(node)
+        found = NodeHistory(node, context, codes)
+        found.add(signals.read(own))
+        history.add_node(signals, found.finish())
+        times = {history.start, history.end, *(t for series in own for t, _ in series.values)}
+        spans = pairwise(sorted(times))
+        history.gaps += [Gap(node, a, b) for a, b in spans if b - a > GAP_SECONDS_MIN]
+    return history
+
+
+def _series(source: Source, history: History) -> Iterator[Series]:
+    try:
+        text = source.read(FILE_BYTES_MAX).removeprefix(b"\xef\xbb\xbf")
+        answer = msgspec.json.decode(text, type=Answer[Result])
+    except UNREADABLE as error:
+        why = f"is not a whole answer of query_range: {one_line(str(error))}"
+        raise InputError(why, file=source.name) from None
+    if answer.status != "success" or answer.data is None:
+        raise InputError(f"holds a failed query: {one_line(answer.error)}", file=source.name)
+    source.is_understood = True
+    for warning in answer.warnings or ():
+        history.unread.append(f"what {source.name} lacks; it warns: {one_line(warning)}")
+    for series in answer.data.result or ():
+        series.values = sorted(series.values if series.value is None else [series.value])
+        if not series.values:
+            continue
+        if not 0 <= series.values[0][0] <= series.values[-1][0] < _T_MAX:
+            raise InputError("has times that are not seconds since 1970", file=source.name)
+        yield series

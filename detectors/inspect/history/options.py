@@ -1,0 +1,73 @@
+"""The options of `outrider inspect` for a site's past."""
+
+from collections.abc import Callable
+from dataclasses import dataclass, fields
+from pathlib import Path
+from typing import Final, TypeVar
+
+import click
+
+F = TypeVar("F", bound=Callable[..., object])
+
+_FILE: Final = click.Path(dir_okay=False, path_type=Path)
+_OPTIONS: Final = (
+    click.option("--prometheus", metavar="URL", help="Read the series of this store, not files."),
+    click.option("--since", metavar="TIME", help="Begin there: 7d, or a date (default: 30d)."),
+    click.option("--until", metavar="TIME", help="End there (default: now)."),
+    click.option("--sacct", type=_FILE, help="Saved output of sacct: show the jobs that were hit."),
+    click.option("--run-sacct", is_flag=True, help="Ask sacct itself for the jobs."),
+    click.option("--token-file", type=_FILE, help="File with the store's bearer token."),
+    click.option("--login-file", type=_FILE, help="File with user:password for the store."),
+    click.option("--ca-file", type=_FILE, help="PEM file with the store's certificate authority."),
+    click.option(
+        "--header",
+        "headers",
+        metavar="NAME:VALUE",
+        multiple=True,
+        help="Header for the store, such as X-Scope-OrgID:research.",
+    ),
+)
+_OF_JOBS: Final = ("sacct", "run_sacct")
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class HistoryOptions:
+    """The values of those options."""
+
+    prometheus: str | None = None
+    since: str | None = None
+    until: str | None = None
+    sacct: Path | None = None
+    run_sacct: bool = False
+    token_file: Path | None = None
+    login_file: Path | None = None
+    ca_file: Path | None = None
+    headers: tuple[str, ...] = ()
+
+    @property
+    def wants_jobs(self) -> bool:
+        """Whether Slurm's accounting is to be read."""
+        return self.sacct is not None or self.run_sacct
+
+    def check(self, *, has_files: bool) -> None:
+        """Refuse options that do not go together.
+
+        Raises:
+            click.UsageError: with the first of them.
+        """
+        if has_files == (self.prometheus is not None):
+            either = ", not both" if has_files else ""
+            raise click.UsageError(f"Name FILES or --prometheus URL{either}.")
+        if self.sacct is not None and self.run_sacct:
+            raise click.UsageError("--sacct and --run-sacct exclude each other.")
+        for one in fields(self) if has_files else ():
+            if one.name not in _OF_JOBS and getattr(self, one.name):
+                option = one.name.replace("_", "-").removesuffix("s")
+                raise click.UsageError(f"--{option} needs --prometheus.")
+
+
+def history_options(command: F) -> F:
+    """Add the options to a command."""
+    for option in reversed(_OPTIONS):
+        command = option(command)
+    return command

@@ -1,0 +1,197 @@
+"""A history as text for a terminal, and as lines of JSON."""
+
+import json
+from collections import Counter
+from collections.abc import Iterator
+from dataclasses import asdict
+from typing import Final
+
+import click
+
+from detectors.inspect.history.accounting import JobRun
+from detectors.inspect.history.job_losses import ASSUMPTIONS, Hit, JobLosses
+from detectors.inspect.history.records import History, PastIncident, date_text
+from detectors.prometheus.survey import unseen_faults
+from outrider.catalogue.codes import CodeBook, read_code
+from outrider.cli.plurals import counted
+from outrider.explain.entries import REPAIRS
+from outrider.parsers.hostlist import compress
+from outrider.signals import Signal
+from outrider.wire import JsonObject
+
+#: Items of a list that the text shows without `--all`.
+SHOWN: Final = 3
+LISTED: Final = 10
+_COLOURS: Final = {"restart": "red", "drain": "red", "page": "yellow", "watch": "cyan"}
+
+
+def would_have(incident: PastIncident, hits: list[Hit] | None) -> str:
+    """Return what Outrider does on such a fault. `hits`: its node's jobs; None: not known."""
+    if incident.response in ("ignore", "watch"):
+        return "noted it"
+    repair = "" if incident.repair == "none" else f"; then {REPAIRS[incident.repair]}"
+    if incident.response == "page":
+        return f"paged an operator{repair}"
+    if incident.response == "drain" or hits == []:
+        return f"given the node no new work{repair}"
+    return f"taken the node out, and restarted {'its' if hits else 'any'} job without it{repair}"
+
+
+def print_text(history: History, jobs: JobLosses | None, codes: CodeBook, *, in_full: bool) -> None:
+    """Print the incidents in order of time, their sums, and what was not seen."""
+    for at, incident in enumerate(history.incidents):
+        _print_incident(incident, _hits(jobs, at), in_full=in_full)
+    span = f"from {date_text(history.start)} to {date_text(history.end)} UTC"
+    size = f"{counted(len(history.gpus), 'node')} with {counted(sum(history.gpus.values()), 'GPU')}"
+    count = counted(len(history.incidents), "incident")
+    _echo(f"{count} on {size}, {span}.", bold=True)
+    for fault, number in Counter(one.fault for one in history.incidents).most_common():
+        _echo(f"  {number:5} {fault}")
+    if jobs is not None:
+        _print_jobs(jobs, in_full=in_full)
+    notes = limits(history, jobs, codes, in_full=in_full)
+    unread = history.unread if in_full else history.unread[:LISTED]
+    notes += [f"Not read: {one}" for one in unread]
+    if more := len(history.unread) - len(unread):
+        notes.append(f"Not read: {more} more pieces; --all lists them.")
+    click.echo()
+    for note in notes:
+        _echo(note, fg="yellow")
+
+
+def _print_incident(incident: PastIncident, hits: list[Hit] | None, *, in_full: bool) -> None:
+    names = incident.subject.without("node", "uuid", "pci").names()
+    place = " ".join([str(incident.subject.node), *(f"{key} {x}" for key, x in names.items())])
+    title = f"{date_text(incident.t)}  {place}  {incident.fault}"
+    colour = _COLOURS.get(incident.response)
+    stopped = [hit for hit in hits or () if hit.loss is not None]
+    if incident.response == "watch" and not stopped and not in_full:
+        _echo(f"{title}: {incident.explanation}", fg=colour)
+        return
+    _echo(title, fg=colour, bold=True)
+    _echo(f"  why         {incident.explanation}")
+    for t, text in incident.evidence[: None if in_full else SHOWN]:
+        _echo(f"              {date_text(t)}  {text[:200]}", dim=True)
+    _echo(f"  would have  {would_have(incident, hits)}")
+    if incident.booted_t is not None:
+        _echo(f"  afterwards  the node booted at {date_text(incident.booted_t)}")
+    elif incident.healed_t is not None:
+        _echo(f"  afterwards  it was over at {date_text(incident.healed_t)}")
+    for hit in stopped:
+        assert hit.loss is not None
+        _echo(f"  stopped     {_job(hit.run, hit.gpus)}: {hit.loss.total:,.0f} GPU-hours")
+    for hit in [hit for hit in hits or () if hit.loss is None][: None if in_full else SHOWN]:
+        _echo(f"  also there  {_job(hit.run, hit.gpus)}")
+    click.echo()
+
+
+def _job(run: JobRun, gpus: int) -> str:
+    about = ", ".join(filter(None, (run.name[:40], run.user, counted(gpus, "GPU"))))
+    end = "" if run.end is None else f" at {date_text(run.end)}"
+    return f"job {run.job} ({about}), {run.state}{end}"
+
+
+def _print_jobs(jobs: JobLosses, *, in_full: bool) -> None:
+    losses = jobs.losses
+    click.echo()
+    total = f"{sum(one.total for one in losses):,.0f} GPU-hours at stake"
+    _echo(f"They stopped {len(losses)} of {counted(jobs.runs, 'job')}: {total}.", bold=True)
+    if losses:
+        _echo(f"  {sum(one.idle for one in losses):9,.0f} from the fault to the job's end")
+        _echo(f"  {sum(one.repeated for one in losses):9,.0f} of work since the last checkpoint")
+        _echo(f"  {sum(one.restart for one in losses):9,.0f} to start again")
+        _echo(f"Assumed: {ASSUMPTIONS}", dim=True)
+    if not jobs.unexplained:
+        return
+    click.echo()
+    count = counted(len(jobs.unexplained), "failed job")
+    _echo(f"The series do not explain {count}; inspect the logs. The largest:", bold=True)
+    for one in jobs.unexplained[: None if in_full else LISTED]:
+        unseen = "; a node had no series then" if one.was_unseen else ""
+        _echo(f"  {_job(one.run, one.gpus)} on {one.run.nodelist[:60]}{unseen}")
+
+
+def limits(
+    history: History, jobs: JobLosses | None, codes: CodeBook, *, in_full: bool
+) -> list[str]:
+    """Return what the result cannot show."""
+    notes = list(history.notes)
+    spans: dict[tuple[float, float], list[str]] = {}
+    for gap in history.gaps:
+        spans.setdefault((gap.start, gap.end), []).append(gap.node)
+    largest = sorted(spans, key=lambda span: (span[0] - span[1]) * len(spans[span]))
+    for start, end in sorted(largest[: None if in_full else LISTED]):
+        nodes = spans[start, end]
+        which = "any node" if len(nodes) == len(history.gpus) > 1 else compress(nodes)[:200]
+        notes.append(f"Unknown: no series of {which} from {date_text(start)} to {date_text(end)}.")
+    if not in_full and len(spans) > LISTED:
+        notes.append(f"Unknown: {len(spans) - LISTED} shorter gaps; --all lists them.")
+    old = [
+        f"{subject.node} gpu {subject.gpu} (Xid {code})"
+        for subject, code in history.old_xids
+        if read_code(Signal(t=0.0, kind="xid", value=code), codes).response in ("drain", "restart")
+    ]
+    if old:
+        shown = (
+            old if in_full else old[:LISTED] + [f"{len(old) - LISTED} more"] * (len(old) > LISTED)
+        )
+        notes.append(f"Of unknown age, because shown from the first sample: {', '.join(shown)}.")
+    if unseen := unseen_faults(history.measures):
+        notes.append(f"The exporters have no series for: {', '.join(unseen)}.")
+    if jobs is not None and jobs.elsewhere:
+        notes.append(f"Not judged: {counted(jobs.elsewhere, 'job')} on nodes without series.")
+    if jobs is not None and jobs.guessed:
+        notes.append("The accounting counts no GPUs, so each job has all GPUs of its nodes.")
+    notes.append("Series do not show hangs, errors of programs or why a node was silent.")
+    return notes
+
+
+def json_lines(history: History, jobs: JobLosses | None, codes: CodeBook) -> Iterator[str]:
+    """Yield one object for each incident, with the keys of a finding, and then `summary`."""
+    for at, incident in enumerate(history.incidents):
+        hits = _hits(jobs, at)
+        shown = incident.finding().to_json() | {
+            "t": incident.t,
+            "healed_t": incident.healed_t,
+            "booted_t": incident.booted_t,
+            "would_have": would_have(incident, hits),
+        }
+        if hits is not None:
+            shown["jobs"] = [
+                asdict(hit.run)
+                | {"gpus": hit.gpus, "lost_gpu_hours": hit.loss and asdict(hit.loss)}
+                for hit in hits
+            ]
+        yield json.dumps(shown, ensure_ascii=False)
+    summary: JsonObject = {
+        "source": history.source,
+        "start_t": history.start,
+        "end_t": history.end,
+        "nodes": len(history.gpus),
+        "gpus": sum(history.gpus.values()),
+        "samples_replayed": history.samples,
+        "gaps": [{"node": x.node, "start_t": x.start, "end_t": x.end} for x in history.gaps],
+        "notes": limits(history, jobs, codes, in_full=False),
+        "unread": history.unread,
+    }
+    if jobs is not None:
+        summary |= {
+            "jobs": jobs.runs,
+            "gpu_hours_at_stake": sum(one.total for one in jobs.losses),
+            "assumptions": ASSUMPTIONS,
+            "unexplained": [
+                asdict(one.run) | {"gpus": one.gpus, "was_unseen": one.was_unseen}
+                for one in jobs.unexplained
+            ],
+        }
+    yield json.dumps({"summary": summary}, ensure_ascii=False)
+
+
+def _hits(jobs: JobLosses | None, at: int) -> list[Hit] | None:
+    return None if jobs is None else jobs.hits.get(at, [])
+
+
+def _echo(text: str, fg: str | None = None, *, bold: bool = False, dim: bool = False) -> None:
+    """Print one line; names come from labels and users, and may hold control characters."""
+    line = "".join(filter(str.isprintable, text))
+    click.secho(line, fg=fg, bold=bold or None, dim=dim or None)

@@ -1,0 +1,1 @@
+"""Prometheus and compatible stores as a source of signals, for `inspect` and for witnesses."""

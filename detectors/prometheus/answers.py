@@ -1,0 +1,54 @@
+"""Answers of Prometheus's HTTP API, from a server or a file.
+
+Source: Prometheus, `docs/querying/api.md`.
+"""
+
+import math
+from typing import Generic, TypeVar
+
+import msgspec
+
+from outrider.parsers.exposition import known_value
+
+T = TypeVar("T")
+#: Unix time, and the value; None: the exporter does not know it.
+Point = tuple[float, float | None]
+
+
+class Series(msgspec.Struct, gc=False):
+    """One series of a result: `values` in a matrix, `value` in a vector. Numbers are text."""
+
+    metric: dict[str, str] = {}
+    values: list[tuple[float, str]] = []
+    value: tuple[float, str] | None = None
+
+    def points(self) -> list[Point]:
+        """Return the samples as numbers."""
+        samples = self.values if self.value is None else [self.value]
+        numbers = {text: _number(text) for text in {text for _, text in samples}}
+        return [(t, numbers[text]) for t, text in samples]
+
+
+class Result(msgspec.Struct):
+    """The data of a query's answer."""
+
+    result: list[Series] | None = None
+
+
+class Answer(msgspec.Struct, Generic[T]):
+    """The envelope of every answer. `warnings`: the data may be incomplete."""
+
+    status: str
+    data: T | None = None
+    error: str = ""
+    warnings: list[str] | None = None
+    #: VictoriaMetrics: some of its storage nodes did not answer.
+    is_partial: bool = msgspec.field(name="isPartial", default=False)
+
+
+def _number(text: str) -> float | None:
+    try:
+        value = float(text)
+    except ValueError:
+        return None
+    return known_value(value) if math.isfinite(value) else None

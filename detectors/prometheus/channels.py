@@ -1,0 +1,95 @@
+"""What a series measures, by the parsers of the exporters' pages, and how it is read."""
+
+from enum import Enum, auto
+from fnmatch import fnmatchcase
+from typing import Final, NamedTuple
+
+from detectors.prometheus.measures import GPU_COUNTERS, GPU_STATE, PORT_COUNTERS, REASON_SERIES
+from outrider.config.targets import FAILURE_CONDITIONS
+from outrider.parsers import dcgm, ports
+
+#: Of kube-state-metrics. `Ready` is not read: a node that does not answer is silence, no report.
+CONDITION: Final = "kube_node_status_condition"
+
+
+class Form(Enum):
+    """How the samples of a series become signals."""
+
+    XID = auto()
+    GPU_COUNTER = auto()
+    GPU_GAUGE = auto()
+    GPU_WIDTH = auto()
+    PORT_COUNTER = auto()
+    PORT_STATE = auto()
+    HOST_COUNTER = auto()
+    MOUNT = auto()
+    BOOT = auto()
+    CONDITION = auto()
+
+
+OF_GPUS: Final = frozenset({Form.XID, Form.GPU_COUNTER, Form.GPU_GAUGE, Form.GPU_WIDTH})
+_GPU_FORMS: Final = {
+    **dict.fromkeys(("xid_last", "xid_count"), Form.XID),
+    **dict.fromkeys(GPU_COUNTERS, Form.GPU_COUNTER),
+    **dict.fromkeys((*GPU_STATE, "throttle", "thermal_ns", *REASON_SERIES), Form.GPU_GAUGE),
+    **dict.fromkeys(("pcie_width", "pcie_width_max"), Form.GPU_WIDTH),
+}
+_PORT_FORMS: Final = {
+    **dict.fromkeys(PORT_COUNTERS, Form.PORT_COUNTER),
+    **dict.fromkeys(("state", "up", "carrier", "rate_bytes"), Form.PORT_STATE),
+}
+_HOST_FORMS: Final = {
+    **dict.fromkeys(("memory_corrected", "memory_uncorrected", "oom_kills"), Form.HOST_COUNTER),
+    **dict.fromkeys(("disk_free", "disk_size", "inodes_free", "inodes"), Form.MOUNT),
+    **dict.fromkeys(("disk_free_ratio", "disk_readonly", "storage_ok"), Form.MOUNT),
+    "boot_time": Form.BOOT,
+}
+
+
+class Channel(NamedTuple):
+    """One measure of one part of a node. Series whose other labels differ continue each other.
+
+    Attributes:
+        device: the GPU, port, mount or condition; empty: the machine.
+        part: tells the series of one measure apart: an Xid's code, a link, a counter's name.
+        factor: to the measure's unit.
+    """
+
+    form: Form
+    device: tuple[str, ...]
+    measure: str
+    part: str = ""
+    factor: float = 1.0
+
+
+def channel_of(name: str, labels: dict[str, str]) -> Channel | None:
+    """Return the channel of a series; None if no rule reads it."""
+    if gpu := dcgm.gpu_measure(name, labels):
+        measure, part, factor = gpu
+        names = dcgm.gpu_labels(labels)
+        # An exporter and an agent may both report a GPU, each at its own times.
+        device = (name.partition("_")[0], names.uuid or names.pci or str(names.gpu))
+        form = _GPU_FORMS.get(measure)
+        return form and Channel(form, device, measure, part, factor)
+    if port := ports.port_measure(name, labels):
+        device = (labels.get("device") or labels.get("nic") or "?", labels.get("port") or "1")
+        form = _PORT_FORMS.get(port)
+        return form and Channel(form, device, port, ports.port_part(name, labels))
+    if host := ports.host_measure(name, labels):
+        measure, part = host
+        form = _HOST_FORMS.get(measure)
+        if form is Form.MOUNT:
+            return None if part.startswith("/boot") else Channel(form, (part,), measure)
+        return form and Channel(form, (name,), measure, part)
+    condition = labels.get("condition", "")
+    is_failure = any(fnmatchcase(condition, pattern) for pattern in FAILURE_CONDITIONS)
+    if name == CONDITION and is_failure and labels.get("status") == "true":
+        return Channel(Form.CONDITION, (), "condition", condition)
+    return None
+
+
+def is_for_pages_only(name: str) -> bool:
+    """Return whether `inspect` judges a metric on a saved page, but not over time."""
+    gpu = dcgm.gpu_measure(name, {})
+    is_field = gpu is not None and gpu[0] == "field"
+    return is_field or ports.pci_measure(name) is not None or name == "outrider_module_flag"

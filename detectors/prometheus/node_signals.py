@@ -1,0 +1,268 @@
+"""The series of one node, piece after piece, as the signals that its agent would have sent.
+
+Nothing is judged here. A state is reported when it changes, a counter when it grows. Pieces may
+overlap or lie weeks apart: what each series last showed is kept, so nothing is reported twice.
+"""
+
+import math
+from collections.abc import Iterable, Iterator
+from dataclasses import dataclass, field
+from typing import Final
+
+from detectors.core.rules.port_links import BOOT_SECONDS as LINKS_UP_SECONDS
+from detectors.prometheus.answers import Point, Series
+from detectors.prometheus.channels import OF_GPUS, Channel, Form, channel_of
+from detectors.prometheus.gpu_signals import SOURCE, Gpu, GpuSignals
+from detectors.prometheus.measures import (
+    BOOT_SECONDS,
+    FULL_SHARE,
+    PORT_ACTIVE,
+    PORT_DOWN,
+    RATE_SHARE,
+    counter_name,
+)
+from detectors.prometheus.tracks import Reading, Track, last_before, series_text
+from outrider.parsers.dcgm import GpuLabels, gpu_labels
+from outrider.signals import Signal, SignalData
+
+#: Boots that are remembered.
+BOOTS_MAX: Final = 16
+_FULL: Final = {"operation": "space", "ok": False, "error": "ENOSPC"}
+
+
+@dataclass(slots=True)
+class _Port:
+    """What was last reported of a port. `fastest`: its highest rate so far, bytes a second."""
+
+    was_up: bool = False
+    fastest: float = 0.0
+    reported: tuple[bool, float | None] | None = None
+
+
+@dataclass(slots=True)
+class NodeSignals:
+    """Follows the series of one node.
+
+    Attributes:
+        samples: number of samples that were taken in.
+    """
+
+    node: str
+    samples: int = 0
+    _tracks: dict[Channel, Track] = field(default_factory=dict)
+    _exporters: dict[str, GpuSignals] = field(default_factory=dict)
+    _ports: dict[tuple[str, ...], _Port] = field(default_factory=dict)
+    _boots: list[float] = field(default_factory=list)
+    #: Mount and measure -> whether it is bad; for `disk_readonly` only once it was writable.
+    _mounts: dict[Channel, bool] = field(default_factory=dict)
+
+    @property
+    def gpus(self) -> int:
+        """The number of the node's GPUs."""
+        exporters = self._exporters.values()
+        return max((len({g.labels.gpu for g in one.gpus.values()}) for one in exporters), default=0)
+
+    @property
+    def measures(self) -> set[str]:
+        """The measures that the node has series of."""
+        return {channel.measure for channel in self._tracks}
+
+    def old_xids(self) -> list[tuple[GpuLabels, int]]:
+        """Return the GPUs that showed an Xid from their first sample on: its age is unknown."""
+        return [one for exporter in self._exporters.values() for one in exporter.old_xids]
+
+    def read(self, piece: Iterable[Series]) -> list[Reading]:
+        """Return the signals of the next piece, in order of time."""
+        self._load(piece)
+        by_form: dict[Form, list[Track]] = {form: [] for form in Form}
+        for track in self._tracks.values():
+            by_form[track.channel.form].append(track)
+        found = [one for track in by_form[Form.BOOT] for one in self._booted(track)]
+        for exporter in self._exporters.values():
+            found += exporter.read(self._boots)
+        # States before counters: the rules then know that both report the same drop of a link.
+        for device, tracks in _by_device(by_form[Form.PORT_STATE]).items():
+            found += self._links(device, tracks)
+        for track in by_form[Form.PORT_COUNTER]:
+            found += self._port_counter(track)
+        for track in by_form[Form.HOST_COUNTER]:
+            found += self._host_counter(track)
+        for tracks in _by_device(by_form[Form.MOUNT]).values():
+            found += self._mount(tracks)
+        found += self._conditions(by_form[Form.CONDITION])
+        for track in self._tracks.values():
+            track.points = []
+        return sorted(found, key=lambda one: one.signal.t)
+
+    def _load(self, piece: Iterable[Series]) -> None:
+        """Give each track its new samples."""
+        parts: dict[Channel, list[list[Point]]] = {}
+        for series in piece:
+            labels = series.metric
+            channel = channel_of(labels.get("__name__", ""), labels)
+            if channel is not None and (points := series.points()):
+                if channel not in self._tracks:
+                    self._add_track(channel, labels)
+                parts.setdefault(channel, []).append(points)
+        for channel, lists in parts.items():
+            track = self._tracks[channel]
+            # A range query repeats a series that has ended for five minutes: its successor counts.
+            lists.sort(key=lambda points: points[0][0])
+            merged = {t: value for points in lists for t, value in points if t > track.read_t}
+            track.points = sorted(merged.items())
+            track.read_t = max(merged, default=track.read_t)
+            self.samples += len(merged)
+
+    def _add_track(self, channel: Channel, labels: dict[str, str]) -> None:
+        track = self._tracks[channel] = Track(channel, series_text(labels))
+        if channel.form in OF_GPUS:
+            exporter, name = channel.device
+            gpus = self._exporters.setdefault(exporter, GpuSignals(self.node)).gpus
+            gpus.setdefault(name, Gpu(gpu_labels(labels))).tracks.append(track)
+
+    def _signal(
+        self, t: float, kind: str, data: SignalData, text: str | None, mount: str | None = None
+    ) -> Signal:
+        return Signal(
+            t=t, kind=kind, node=self.node, mount=mount, data=data, text=text, source=SOURCE
+        )
+
+    def _port_signal(
+        self, device: tuple[str, ...], t: float, kind: str, data: SignalData
+    ) -> Signal:
+        nic, port = device
+        return Signal(t=t, kind=kind, node=self.node, nic=nic, port=port, data=data, source=SOURCE)
+
+    # --- ports ---
+
+    def _links(self, device: tuple[str, ...], tracks: dict[str, Track]) -> Iterator[Reading]:
+        """Yield each change of a port's state or rate. One that was never up has no cable."""
+        state = tracks.get("state") or tracks.get("up") or tracks.get("carrier")
+        if state is None:
+            return
+        port = self._ports.setdefault(device, _Port())
+        speed = tracks.get("rate_bytes")
+        rates = dict(speed.points) if speed else {}
+        ups = [_is_up(state.channel.measure, value) for _, value in state.points]
+        for at, (t, value) in enumerate(state.points):
+            up = ups[at]
+            if up is None or value is None:
+                continue
+            if not up and (not port.was_up or t - last_before(self._boots, t) < LINKS_UP_SECONDS):
+                continue
+            port.was_up = True
+            rate = max(rates.get(t) or 0.0, 0.0) if up else None
+            if (up, rate) == port.reported:
+                continue
+            port.reported = (up, rate)
+            text = state.quote(value, state.value)
+            state.value = value
+            data: SignalData = {"state": "up" if up else "down"}
+            is_slow = bool(rate and rate < port.fastest * RATE_SHARE)
+            if rate and speed:
+                port.fastest = max(port.fastest, rate)
+                usual = port.fastest if is_slow else rate
+                data |= {"rate_gbps": rate * 8 / 1e9, "rate_max_gbps": usual * 8 / 1e9}
+                text = speed.quote(rate, usual) if is_slow else text
+            signal = self._port_signal(device, t, "link", data)
+            yield Reading(signal, text, device, lasts=is_slow or not up)
+            if not up and ups[at + 1 : at + 2] == [True]:
+                # One sample does not show that it was down for a whole scrape interval.
+                yield Reading(self._port_signal(device, t, "link", {"state": "up"}), text, device)
+
+    def _port_counter(self, track: Track) -> Iterator[Reading]:
+        channel = track.channel
+        name = counter_name(channel.measure, channel.part)
+        for t, _, text in track.growth(self._boots):
+            signal = self._port_signal(channel.device, t, "port_counters", {name: track.total})
+            yield Reading(signal, text, channel, is_count=True)
+
+    # --- the machine ---
+
+    def _booted(self, track: Track) -> Iterator[Reading]:
+        for t, value in track.points:
+            if value is None:
+                continue
+            if track.value is not None and value - track.value > BOOT_SECONDS:
+                self._boots = [*self._boots[-BOOTS_MAX:], t]
+                data = {"event": "boot", "boot": f"{value:.0f}"}
+                signal = self._signal(t, "kernel", data, "the boot time moved")
+                yield Reading(signal, track.quote(value, track.value))
+            track.value = value
+
+    def _host_counter(self, track: Track) -> Iterator[Reading]:
+        measure = track.channel.measure
+        event = "oom" if measure == "oom_kills" else measure
+        what = "processes killed" if event == "oom" else measure.replace("_", " errors ")
+        for t, grown, text in track.growth(self._boots):
+            if grown:
+                data = {"event": event, "count": math.ceil(grown), "controller": track.channel.part}
+                yield Reading(self._signal(t, "kernel", data, f"{grown:.0f} {what}"), text)
+
+    def _mount(self, tracks: dict[str, Track]) -> Iterator[Reading]:
+        """Yield when a file system becomes full, read-only or silent, and when that ends."""
+        for measure, track in tracks.items():
+            channel = track.channel
+            (mount,) = channel.device
+            size = tracks.get({"disk_free": "disk_size", "inodes_free": "inodes"}.get(measure, ""))
+            sizes = dict(size.points) if size else {}
+            for t, value in track.points:
+                report = None if value is None else _mount_state(measure, value, sizes.get(t))
+                if report is None or value is None:
+                    continue
+                is_bad, words, data = report
+                was_bad = self._mounts.get(channel)
+                if was_bad is None and is_bad and measure == "disk_readonly":
+                    continue  # it was mounted so
+                self._mounts[channel] = is_bad
+                if is_bad != bool(was_bad):
+                    data = data | ({"disk": mount} if measure == "disk_readonly" else {})
+                    data = data if is_bad else data | {"ok": True, "error": None, "gone": None}
+                    text = f"{mount} {words}" if is_bad else None
+                    signal = self._signal(t, "storage", data, text, mount)
+                    yield Reading(signal, track.quote(value), channel, lasts=is_bad)
+
+    def _conditions(self, tracks: list[Track]) -> Iterator[Reading]:
+        """Yield all failure conditions of a Kubernetes node whenever one of them changes."""
+        samples = [(t, value, one) for one in tracks for t, value in one.points]
+        for t, value, track in sorted(samples, key=lambda sample: sample[0]):
+            if value is None or bool(value) == bool(track.value):
+                continue
+            track.value = value
+            failed = ", ".join(one.channel.part for one in tracks if one.value)
+            signal = Signal(
+                t=t,
+                kind="node_report",
+                node=self.node,
+                value="failed" if failed else "ok",
+                text=f"condition {failed}" if failed else None,
+                source=SOURCE,
+            )
+            yield Reading(signal, track.quote(value), Form.CONDITION, lasts=bool(failed))
+
+
+def _by_device(tracks: list[Track]) -> dict[tuple[str, ...], dict[str, Track]]:
+    found: dict[tuple[str, ...], dict[str, Track]] = {}
+    for track in tracks:
+        found.setdefault(track.channel.device, {}).setdefault(track.channel.measure, track)
+    return found
+
+
+def _is_up(measure: str, value: float | None) -> bool | None:
+    """Return whether a state means up; None: it does not say, or the port is on its way up."""
+    if value is None or measure != "state":
+        return None if value is None else value > 0
+    return True if value in PORT_ACTIVE else False if value == PORT_DOWN else None
+
+
+def _mount_state(
+    measure: str, value: float, size: float | None
+) -> tuple[bool, str, SignalData] | None:
+    """Return whether a sample of a file system is bad, and the words and data for that case."""
+    if measure == "disk_free_ratio" or size:
+        return value < FULL_SHARE * (size or 1.0), "is full", _FULL
+    if measure == "disk_readonly":
+        return value > 0, "went read-only", {"ok": False, "error": "read_only", "gone": True}
+    if measure == "storage_ok":
+        return value == 0, "does not answer", {"operation": "probe", "ok": False, "error": "hang"}
+    return None

@@ -1,0 +1,182 @@
+"""Queries that let the store say where and when something happened; only that is read in full.
+
+A month of 1,250 nodes has tens of billions of samples, nearly all of them unchanged. A screen
+judges nothing. It marks each change of a state or of a counter that rests on a healthy machine, and
+growth of the other counters from a floor that lies below what the rules ask for.
+"""
+
+import json
+import re
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from typing import Final, Literal
+
+from detectors.core.rules import gpu_health, port_counters
+from detectors.core.thresholds import LIVE
+from detectors.prometheus.channels import CONDITION, Channel, Form
+from detectors.prometheus.measures import BOOT_SECONDS, FULL_SHARE, THROTTLED_SHARE
+from detectors.prometheus.node_names import TARGET_LABELS
+from outrider.parsers import dcgm, ports
+
+#: A clock is compared with its peers' this often; its load changes too fast for a longer average.
+CLOCK_STEP_SECONDS: Final = 900
+_FLOOD: Final = LIVE.gpu_flood_seconds
+#: Counters that grow on healthy machines too -> growth within an hour below which no rule reports
+#: anything. The rules' hours may lie across two of the screen's, so half of it is marked.
+FLOORS: Final[dict[str, float]] = {
+    "ecc_corrected": gpu_health.CORRECTED_PER_SECOND * _FLOOD,
+    "ecc_corrected_life": gpu_health.CORRECTED_PER_SECOND * _FLOOD,
+    "nvlink_replay": gpu_health.NVLINK_REPLAYS,
+    "nvlink_crc": gpu_health.NVLINK_ERRORS,
+    "pcie_replay": gpu_health.PCIE_REPLAYS_PER_SECOND * _FLOOD,
+    "thermal_ns": THROTTLED_SHARE * 30e9,
+    # Two readings in a row, a minute in all, at the limit.
+    **{
+        measure: limit * 60.0
+        for measure, limit in port_counters.LIMITS.items()
+        if limit and measure != "uncorrectable"
+    },
+    "symbol": port_counters.SYMBOLS_PER_HOUR,
+    "remote_errors": 60.0,
+}
+#: Labels that name the workload on a GPU: with each job its series begin anew.
+_WORKLOAD: Final = (
+    "pod,namespace,container,pod_uid,exported_pod,exported_namespace,exported_container,hpc_job"
+)
+#: Above it, and as NaN, the blank of one GPU would hide a change of another in their sum.
+_VALUE_MAX: Final = 1e13
+_BY: Final = f"by ({','.join(TARGET_LABELS)})"
+#: Gauges of a GPU that show whether it is there, the best first.
+PRESENCE: Final = ("temp_c", "power_w", "util", "sm_mhz")
+#: Limits that other measures are compared with.
+_CONTEXT: Final = frozenset({"pcie_width_max", "disk_size", "inodes"})
+
+
+@dataclass(frozen=True, slots=True)
+class Metric:
+    """The series of one name, with the labels that their measure depends on."""
+
+    name: str
+    labels: tuple[tuple[str, str], ...]
+    channel: Channel
+
+
+@dataclass(frozen=True, slots=True)
+class Screen:
+    """One query with a number for each scrape target.
+
+    Attributes:
+        marks: `change`: a number that differs from the one before. `return`: also one that is back
+            after a gap. `any`: each number.
+        tolerance: a smaller change is none.
+        step_seconds: between two evaluations; None: the range of the expression.
+        counts_gpus: it has a number whenever the target reports GPUs.
+    """
+
+    name: str
+    expression: str
+    marks: Literal["change", "return", "any"] = "change"
+    tolerance: float = 0.0
+    step_seconds: int | None = None
+    counts_gpus: bool = False
+
+    def is_marked(self, value: float, before: float | None, *, after_gap: bool) -> bool:
+        """Return whether a target's number, with its last one, asks for its samples."""
+        if self.marks == "any" or before is None or abs(value - before) > self.tolerance:
+            return True
+        return self.marks == "return" and after_gap and value != 0
+
+
+def quoted(text: str) -> str:
+    """Return a text as a string of PromQL."""
+    return json.dumps(text, ensure_ascii=False)
+
+
+def one_of(texts: Iterable[str]) -> str:
+    """Return a string of PromQL with a pattern that matches exactly these texts."""
+    return quoted("|".join(re.sub(r"([\\.+*?()|\[\]{}^$])", r"\\\1", one) for one in sorted(texts)))
+
+
+def matchers(labels: Iterable[tuple[str, str]]) -> list[str]:
+    """Return the matchers of labels with these values."""
+    return [f"{name}={quoted(value)}" for name, value in labels]
+
+
+#: What the parsers would drop is not asked for: containers make thousands of these.
+REAL_DEVICES: Final = f"device!~{quoted(ports.VIRTUAL.pattern + '.*')}"
+REAL_DISKS: Final = f"fstype!~{one_of(ports.NO_DISK)}"
+
+
+def screens(
+    metrics: Sequence[Metric], site: Mapping[str, str], seconds: int, slow_ratio: float
+) -> list[Screen]:
+    """Return the screens for a store's metrics, those that count GPUs first.
+
+    Args:
+        site: labels that all series must have.
+        seconds: the time that one number stands for.
+        slow_ratio: share of its peers' clock below which a GPU is slow.
+    """
+
+    def select(metric: Metric) -> str:
+        chosen = matchers([*site.items(), *metric.labels])
+        chosen += [REAL_DEVICES] if metric.name.startswith("node_network_") else []
+        chosen += [REAL_DISKS] if metric.name.startswith("node_filesystem_") else []
+        return f"{metric.name}{{{','.join(chosen)}}}"
+
+    by_exporter: dict[str, dict[str, str]] = {}
+    for metric in metrics:
+        selectors = by_exporter.setdefault(metric.name.partition("_")[0], {})
+        selectors.setdefault(metric.channel.measure, select(metric))
+    found = [
+        one for known in by_exporter.values() for one in _of_all_gpus(known, seconds, slow_ratio)
+    ]
+    for metric in metrics:
+        known = by_exporter[metric.name.partition("_")[0]]
+        if screen := _of_metric(metric, select(metric), known, seconds):
+            found.append(screen)
+    return sorted(found, key=lambda one: not one.counts_gpus)
+
+
+def _of_all_gpus(known: Mapping[str, str], seconds: int, slow_ratio: float) -> Iterator[Screen]:
+    """Yield the screens that compare the GPUs of a node. `known`: measure -> selector."""
+    if gauge := next((known[one] for one in PRESENCE if one in known), None):
+        each = f"sum by ({','.join(TARGET_LABELS)},gpu) (count_over_time({gauge}[{seconds}s]))"
+        yield Screen("GPUs", f"sum {_BY} ({each}) / max {_BY} ({each})", counts_gpus=True)
+    if "sm_mhz" in known and "util" in known:
+        clock, util = known["sm_mhz"], known["util"]
+        busy = gpu_health.BUSY / (100 if util.startswith("outrider_") else 1)
+        slowest = f"min {_BY} ({clock} and on (instance,node,gpu,UUID) ({util} >= {busy}))"
+        slow = f"{slowest} < {slow_ratio} * max {_BY} ({clock})"
+        yield Screen("clocks", slow, "any", step_seconds=CLOCK_STEP_SECONDS)
+
+
+def _of_metric(
+    metric: Metric, selector: str, known: Mapping[str, str], seconds: int
+) -> Screen | None:
+    name, measure = metric.name, metric.channel.measure
+    span = f"{selector}[{seconds}s]"
+    if measure in FLOORS:
+        floor = FLOORS[measure] / 2
+        return Screen(name, f"max {_BY} (increase({selector}[1h]) >= {floor})", "any")
+    if measure == "throttle":
+        return Screen(name, f"max {_BY} (max_over_time({span}) >= {dcgm.SLOWDOWN_BIT})", "any")
+    if measure.startswith("throttled_"):
+        return Screen(name, f"max {_BY} (max_over_time({span}) > 0)", "any")
+    if measure == "boot_time":
+        return Screen(name, f"max {_BY} (max_over_time({span}))", tolerance=BOOT_SECONDS)
+    if measure in ("disk_free", "inodes_free", "disk_free_ratio"):
+        size = known.get("disk_size" if measure == "disk_free" else "inodes")
+        total = "1" if measure == "disk_free_ratio" else f"max_over_time({size}[{seconds}s])"
+        full = f"sum {_BY} (min_over_time({span}) < bool {FULL_SHARE} * {total})"
+        return Screen(name, full) if size or total == "1" else None
+    is_gauge = metric.channel.form is Form.GPU_GAUGE and measure != "recovery_action"
+    if is_gauge or measure in _CONTEXT:
+        return None
+    # The mean of a constant is exact, and any other sample within the range moves it.
+    means = f"avg_over_time({span}) < {_VALUE_MAX:g}"
+    if name.startswith("DCGM_") or name == CONDITION:
+        means = f"avg without ({_WORKLOAD}) ({means})"
+    # An exporter has no series for a GPU's Xids until it has seen one.
+    marks: Literal["change", "return"] = "return" if metric.channel.form is Form.XID else "change"
+    return Screen(name, f"sum {_BY} ({means})", marks)

@@ -1,0 +1,112 @@
+"""The samples of one channel, piece after piece, and how a counter grew between them."""
+
+import math
+from collections.abc import Iterator
+from dataclasses import dataclass, field
+from typing import Final, NamedTuple
+
+from detectors.prometheus.answers import Point
+from detectors.prometheus.channels import Channel
+from detectors.prometheus.screens import FLOORS
+from outrider.signals import Signal
+
+#: A value that is back within this time was only hidden by a restart of its exporter.
+DIP_SECONDS: Final = 600.0
+#: Samples that lie further apart have a gap between them.
+GAP_SECONDS: Final = 600.0
+#: Counters that begin at 0 with each load of the driver: what they show after a reset is new.
+_FROM_ZERO: Final = frozenset({"ecc_uncorrected"})
+_SHOWN_LABELS: Final = (
+    *("gpu", "device", "nic", "port", "counter", "kind", "reason", "xid"),
+    *("mountpoint", "mount", "controller", "condition"),
+)
+
+
+class Reading(NamedTuple):
+    """A signal at the Unix time of its sample, and that sample as evidence.
+
+    Attributes:
+        level: signals with the same one replace each other; None: it is an event.
+        lasts: it reports a bad state, which holds until the next signal of its level.
+        is_count: it reports a running counter.
+    """
+
+    signal: Signal
+    text: str
+    level: object = None
+    lasts: bool = False
+    is_count: bool = False
+
+
+def series_text(labels: dict[str, str]) -> str:
+    """Return a series' name with the labels that name its part."""
+    shown = ",".join(f'{key}="{labels[key]}"' for key in _SHOWN_LABELS if key in labels)
+    return labels["__name__"] + (f"{{{shown}}}" if shown else "")
+
+
+@dataclass(slots=True)
+class Track:
+    """One channel of one node.
+
+    Attributes:
+        text: its series, for evidence.
+        points: the new samples of the present piece.
+        read_t: time of the newest sample so far.
+        value, t: the last value that was taken in, and its time.
+        total: a counter's first value and its growth since; resets do not lower it.
+    """
+
+    channel: Channel
+    text: str
+    points: list[Point] = field(default_factory=list)
+    read_t: float = -math.inf
+    value: float | None = None
+    t: float = -math.inf
+    total: float = 0.0
+    #: The value before the last fall, and when it was last seen.
+    _hidden: tuple[float, float] = (math.nan, -math.inf)
+
+    def quote(self, value: float, before: float | None = None) -> str:
+        """Return a sample as evidence."""
+        was = "" if before is None or before == value else f" (before: {before:.12g})"
+        return f"{self.text} {value:.12g}{was}"
+
+    def is_back(self, t: float, value: float, boot_t: float) -> bool:
+        """Take in a value; return whether it is the one that fell shortly before, with no boot."""
+        if self.value is not None and value < self.value:
+            self._hidden = (self.value, self.t)
+        self.value = value
+        self.t = t
+        hidden, seen_t = self._hidden
+        return value == hidden and t - seen_t <= DIP_SECONDS and not seen_t < boot_t <= t
+
+    def growth(self, boots: list[float]) -> Iterator[tuple[float, float, str]]:
+        """Yield time, growth and evidence of the samples of a counter that the rules need.
+
+        Those are the ones that grew, their neighbours, and the first and last of a piece.
+        """
+        known = [(t, value) for t, value in self.points if value is not None]
+        measure = self.channel.measure
+        lively = True
+        for at, (t, value) in enumerate(known):
+            before = self.value
+            is_edge = at + 1 == len(known) or known[at + 1][1] != value
+            if value == before and not lively and not is_edge:
+                self.t = t
+                continue
+            # How a counter that always grows did so within a gap is not known.
+            is_unknown = measure in FLOORS and t - self.t > GAP_SECONDS
+            is_back = self.is_back(t, value, last_before(boots, t))
+            if before is None:
+                self.total = value
+            grown = 0.0
+            if before is not None and not is_back and not is_unknown:
+                grown = value - before if value >= before else value * (measure in _FROM_ZERO)
+            self.total += grown
+            lively = grown > 0
+            yield t, grown, self.quote(value, before)
+
+
+def last_before(times: list[float], t: float) -> float:
+    """Return the last of some sorted times that is not after `t`; minus infinity if none."""
+    return next((one for one in reversed(times) if one <= t), -math.inf)

@@ -1,0 +1,66 @@
+"""Section `[prometheus]`: a store whose series stand in for agents."""
+
+import re
+from urllib.parse import urlsplit
+
+import msgspec
+
+from outrider.config.paths import SitePath
+
+
+class PrometheusSection(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """Prometheus, or a store with its HTTP API, that has the series of the nodes' exporters.
+
+    With `url`, each witness watches the nodes of `[fleet]` that have no agent through it.
+    `outrider inspect --prometheus` uses the other keys if it is given the same address.
+
+    ```toml
+    [prometheus]
+    url = "https://mimir.example/prometheus"
+    token_file = "/etc/outrider/prometheus-token"
+    headers = { X-Scope-OrgID = "research" }
+    ```
+    """
+
+    #: Address of the store, without `/api/v1`. Empty: witnesses read no store.
+    url: str = ""
+    #: File with a bearer token. It is read again for each request. Empty: none.
+    token_file: SitePath = ""
+    #: File with `user:password` in one line, for a basic login in place of a token. Empty: none.
+    login_file: SitePath = ""
+    #: PEM file with the certificate authorities of the store. Empty: the system's.
+    ca_file: SitePath = ""
+    #: PEM file with a client certificate and its key. Empty: none.
+    cert_file: SitePath = ""
+    #: Further headers of each request, such as the tenant: `{ X-Scope-OrgID = "research" }`.
+    headers: dict[str, str] = {}
+    #: Labels that all series must have, if the store holds several clusters: `{ cluster = "a" }`.
+    labels: dict[str, str] = {}
+    #: Seconds between two readings of a witness. Range: 1 to 120.
+    interval_seconds: float = 30.0
+    #: Seconds to wait for one answer. Range: 1 to 600.
+    timeout_seconds: float = 60.0
+
+    def __post_init__(self) -> None:
+        if self.url and not _is_address(self.url):
+            raise ValueError("url must be an address such as http://prometheus:9090")
+        for name, value in self.headers.items():
+            if not re.fullmatch(r"[\w-]+", name, re.ASCII) or not value.isprintable():
+                raise ValueError(f"headers: {name[:40]!r} is not a header with a value of one line")
+        for name in self.labels:
+            if not re.fullmatch(r"[a-zA-Z_]\w*", name, re.ASCII):
+                raise ValueError(f"labels: {name[:40]!r} is not the name of a label")
+        if not 1 <= self.interval_seconds <= 120:
+            raise ValueError("interval_seconds must be from 1 to 120")
+        if not 1 <= self.timeout_seconds <= 600:
+            raise ValueError("timeout_seconds must be from 1 to 600")
+
+
+def _is_address(url: str) -> bool:
+    try:
+        parts = urlsplit(url)
+        has_host = bool(parts.hostname) and parts.port != 0
+    except ValueError:
+        return False
+    is_plain = url.isprintable() and " " not in url and not (parts.query or parts.fragment)
+    return parts.scheme in ("http", "https") and has_host and is_plain
