@@ -139,6 +139,8 @@ def alert_labels(incident: IncidentView, site: str, settings: AlertsConfig) -> d
     for key in ("node", "gpu", "nic", "port", "switch", "mount", "job", "witness"):
         if key in subject:
             labels[key] = str(subject[key])
+    if fault == "monitor.blind" and incident.subject.server is not None:
+        labels["server"] = incident.subject.server
     if incident.stood:
         # Alertmanager notifies of other labels, not of another text; and nothing inhibits these.
         labels["standing"] = incident.stood

@@ -47,6 +47,8 @@ KINDS: Final[dict[str, Layer]] = {
     "snapshot": "application",
     "maintenance": "operator",
     "witness": "operator",
+    # Whether a witness can read the store that stands in for agents: `ok` or `failed`.
+    "metrics_store": "operator",
     # Members of a job; the value is the attempt.
     "job": "operator",
 }
@@ -799,6 +801,7 @@ PAYLOADS: Final[dict[str, type[Payload]]] = {
     "snapshot": SnapshotPayload,
     "maintenance": Payload,
     "witness": WitnessPayload,
+    "metrics_store": Payload,
     "job": JobPayload,
 }
 #: Kinds whose keys are themselves data: names of counters, of process groups, of saved values.

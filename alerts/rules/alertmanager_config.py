@@ -190,9 +190,9 @@ def _causes() -> list[JsonObject]:
             "target_matchers": ['level="job"', *not_standing],
             "equal": ["cluster", "job"],
         },
-        # `monitor.blind` includes the other alerts about monitoring.
+        # `monitor.blind` includes the other alerts about monitoring, unless it is about a store.
         {
-            "source_matchers": ['fault="monitor.blind"'],
+            "source_matchers": ['fault="monitor.blind"', 'server=""'],
             "target_matchers": ['fault=~"agent.lost|path.broken|monitor.witness_lost"'],
             "equal": ["cluster"],
         },

@@ -193,6 +193,10 @@ def explains(cause: Incident, effect: Incident) -> bool:
         and _is_same_gpu(cause, effect)
     ):
         return True  # the link had counted errors before it failed, however long ago
+    if (cause.fault, effect.fault) == ("gpu.fallen_off_bus", "gpu.missing") and _is_same_gpu(
+        cause, effect
+    ):
+        return True  # an exporter's series of the GPU end minutes after its Xid
     on_node = (
         same_node and near and cause.subject.node is not None and effect.subject.node is not None
     )

@@ -495,7 +495,8 @@ class Council:
         if incident.fault in OF_SILENCE | OF_MANY and incident.nodes:
             is_heard = self.quorum.most_hear(incident.nodes, now)
             return "its nodes send heartbeats again" if is_heard else None
-        if incident.fault in REPEATED and now - since >= UNVOTED_SECONDS:
+        is_of_store = incident.fault == "monitor.blind" and incident.subject.server is not None
+        if (incident.fault in REPEATED or is_of_store) and now - since >= UNVOTED_SECONDS:
             return "no witness suspects it any longer"
         return None
 

@@ -20,6 +20,7 @@ from detectors.core.rules.host import HostRule
 from detectors.core.rules.job_progress import JobProgressRule
 from detectors.core.rules.lost_witnesses import LostWitnessRule
 from detectors.core.rules.messages import KernelMessageRule
+from detectors.core.rules.metrics_stores import MetricsStoreRule
 from detectors.core.rules.node_reports import NodeReportRule
 from detectors.core.rules.pcie import PciePortRule
 from detectors.core.rules.port_links import PortLinkRule
@@ -83,6 +84,7 @@ def add_rules(
             PciePortRule(context, gpus, health.pcie, links),
             NodeReportRule(context),
             LostWitnessRule(context),
+            MetricsStoreRule(context),
             exits,
             hangs,
             StepRules(context),

@@ -27,7 +27,9 @@ from outrider.rank_environment import is_later_start
 from outrider.signals import Signal
 
 #: Kinds that witnesses and operators produce, never agents.
-NOT_FROM_AGENTS: Final = frozenset({"heartbeat", "power", "maintenance", "witness", "node_report"})
+NOT_FROM_AGENTS: Final = frozenset(
+    {"heartbeat", "power", "maintenance", "witness", "node_report", "metrics_store"}
+)
 #: Sources that only witnesses, operators and the configuration have.
 NOT_OF_AGENTS: Final = frozenset({"operator", "witness", "site"})
 #: Kinds that are read in a log, which may be that of all ranks of a job.

@@ -55,6 +55,7 @@ from detectors.witness.node_states import Incident, NodeStates
 from detectors.witness.operator_input import MOVED, RELEASED, REVOKED
 from detectors.witness.order_board import OrderBoard
 from detectors.witness.power import PowerProbes
+from detectors.witness.prometheus_watch import PrometheusWatch
 from detectors.witness.recent_state import RecentState
 from detectors.witness.routine_queue import RoutineQueue
 from detectors.witness.state_folder import mark_format
@@ -76,6 +77,7 @@ from outrider.config.catalogue import CatalogueSection
 from outrider.config.fleet import FleetSection
 from outrider.config.ledger import LedgerSection
 from outrider.config.power import PowerSection
+from outrider.config.prometheus import PrometheusSection
 from outrider.config.security import SecuritySection
 from outrider.config.site import Config, SiteSection, site_policy
 from outrider.config.targets import KubernetesTarget
@@ -303,6 +305,12 @@ class Witness:
             self.recent_state.on_signal,
             self.history.on_signal,
         ]
+        self.prometheus: PrometheusWatch | None = None
+        if (prometheus := config.get(PrometheusSection)).url:
+            heard = self.recent_state.heard
+            self.prometheus = PrometheusWatch(
+                prometheus, fleet, policy.gpu_slow_ratio, self.clock, heard, self.engine.observe
+            )
         self.intake = agents.SignalIntake(self.section.nodes_max)
         self.rights = NodeRights(
             self.engine.jobs, self.recent_state.is_silent, self.recent_state.is_gone
@@ -369,6 +377,9 @@ class Witness:
             async with asyncio.TaskGroup() as group:
                 for part in parts:
                     group.create_task(self._keep_running(part))
+                if self.prometheus is not None:
+                    stack.push_async_callback(self.prometheus.close)
+                    group.create_task(self._keep_running(self.prometheus.run))
                 if self._clusters:
                     group.create_task(
                         teams.follow_namespaces(self.pages.namespaces, self._clusters)
@@ -682,6 +693,7 @@ class Witness:
         if self.leader.refusal:
             found.append(f"this witness cannot lead: {self.leader.refusal}")
         found += self.ledger.warnings()
+        found += self.prometheus.warnings() if self.prometheus else []
         found += self.routine.warnings()
         found += self.retention.warnings()
         found += self.rights.name_conflicts(self.clock.monotonic())

@@ -1,0 +1,218 @@
+"""Witnesses watch nodes without agents through a real Prometheus."""
+
+import asyncio
+import json
+import shutil
+import time
+from collections.abc import AsyncIterator, Callable
+from contextlib import ExitStack, asynccontextmanager
+from dataclasses import dataclass, field
+from pathlib import Path
+
+import msgspec
+import pytest
+from aiohttp import web
+from support.exporter_history import HOUR, Site, prometheus
+
+from detectors.replay.runner import Replay
+from detectors.witness.prometheus_watch import PrometheusWatch
+from detectors.witness.service import Witness
+from drills.cluster.settings import free_members, make_secrets, watch_settings
+from outrider.clock import ManualClock
+from outrider.config.policy import Policy
+from outrider.config.prometheus import PrometheusSection
+from outrider.config.site import read_config
+from outrider.fleet import Fleet, Node
+from outrider.incidents import Action, IncidentChange
+from outrider.signals import Signal
+
+pytestmark = pytest.mark.real
+
+
+@dataclass
+class Watched:
+    """One reader on a clock of the past, and a live engine and council behind it."""
+
+    clock: ManualClock
+    replay: Replay
+    watch: PrometheusWatch = field(init=False)
+    with_agent: set[str] = field(default_factory=set)
+    decisions: list[IncidentChange | Action] = field(default_factory=list)
+
+    def observe(self, signal: Signal) -> None:
+        self.decisions += self.replay.feed(signal)
+
+    async def read(self, times: int, every_seconds: float = 120) -> None:
+        for _ in range(times):
+            await self.watch.read()
+            self.clock.advance(every_seconds)
+
+    def confirmed(self) -> list[tuple[str | None, str]]:
+        changes = [one for one in self.decisions if isinstance(one, IncidentChange)]
+        found = {one.incident: one for one in changes if one.event == "confirmed"}
+        return [(one.subject.node, one.fault) for one in found.values()]
+
+    def still_open(self) -> list[str]:
+        return [one.fault for one in self.replay.council.open.values()]
+
+
+@asynccontextmanager
+async def watching(url: str, t: float, *nodes: str) -> AsyncIterator[Watched]:
+    fleet = Fleet(nodes=tuple(Node(node=name, gpus=4) for name in nodes), witnesses=("w1",))
+    site = Watched(ManualClock(t), Replay(fleet, Policy(mode="act")))
+    section = PrometheusSection(url=url)
+    site.watch = PrometheusWatch(section, fleet, 0.85, site.clock, site.with_agent, site.observe)
+    try:
+        yield site
+    finally:
+        await site.watch.close()
+
+
+@pytest.fixture(autouse=True)
+def as_a_large_fleet(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Read only the nodes that a screen marks."""
+    if "store_url" in request.fixturenames:
+        monkeypatch.setattr("detectors.witness.prometheus_watch.SMALL_FLEET", 0)
+
+
+@pytest.mark.parametrize(
+    ("kind", "readings"),
+    [
+        ("Xid 79", 5),
+        ("double-bit error", 3),
+        ("GPU gone without an Xid", 5),
+        ("failed remap", 3),
+        ("hot for 20 minutes", 6),
+        ("slow clock", 7),
+        ("port down", 4),
+        ("port flaps", 7),
+        ("symbol errors", 5),
+        ("host memory", 3),
+        ("full disk", 3),
+    ],
+)
+async def test_a_fault_is_one_incident(
+    past_site: Site, store_url: str, kind: str, readings: int
+) -> None:
+    fault = next(one for one in past_site.planted if one.kind == kind)
+    async with watching(store_url, fault.t - 100, fault.node, "gpu-0016", "gpu-0017") as site:
+        await site.read(readings)
+    assert site.confirmed() in [[(fault.node, one)] for one in fault.faults]
+
+
+async def test_a_node_without_series_is_unknown_and_never_lost(
+    past_site: Site, store_url: str
+) -> None:
+    silent_t = past_site.machines[19].gaps[0][0]
+    async with watching(store_url, silent_t - 100, "gpu-0019", "gpu-0022") as site:
+        assert "has not been read yet" in site.watch.warnings()[0]
+        await site.read(4, 400)
+        seen, unknown, others = site.watch.warnings()
+    assert site.decisions == []
+    assert "1 node (gpu-0022); not seen there: lost nodes, boots, kernel messages, jobs" in seen
+    assert unknown == "state unknown, no agent and no recent series: 1 node (gpu-0019)"
+    assert "not in [fleet] and not watched: 20 nodes" in others
+
+
+async def test_a_store_without_new_samples_is_blindness_and_heals_nothing(
+    past_site: Site, store_url: str
+) -> None:
+    start, end = past_site.outages[0]
+    async with watching(store_url, start - 100, "gpu-0003", "gpu-0022") as site:
+        await site.read(8, 200)
+        assert site.confirmed() == [("gpu-0003", "gpu.row_remap_failed"), (None, "monitor.blind")]
+        assert "2 nodes without an agent cannot be watched" in site.watch.warnings()[0]
+        assert not site.replay.council.recovery.guard.blind, "the agents' nodes are still seen"
+        site.clock.advance(end + 300 - site.clock.wall())
+        await site.read(2)
+    assert site.still_open() == ["gpu.row_remap_failed"]
+
+
+async def test_a_node_with_an_agent_is_left_to_it(past_site: Site, store_url: str) -> None:
+    fault = past_site.planted[0]
+    async with watching(store_url, fault.t - 100, fault.node, "gpu-0022") as site:
+        await site.read(2)
+        assert site.confirmed() == [(fault.node, "gpu.fallen_off_bus")]
+        site.with_agent.add(fault.node)
+        t = site.clock.wall()
+        site.observe(Signal(t=t, kind="xid", node=fault.node, pci="0000:28:00", value=79))
+        samples = site.watch._nodes[fault.node].signals.samples
+        await site.read(3, HOUR / 12)
+        assert site.watch._nodes[fault.node].signals.samples == samples
+        assert "without an agent: 1 node (gpu-0022)" in site.watch.warnings()[0]
+    assert site.confirmed() == [(fault.node, "gpu.fallen_off_bus")]
+
+
+async def test_the_incident_of_a_store_ends_also_if_the_witnesses_were_restarted() -> None:
+    fleet = Fleet(nodes=(Node(node="n1"),), witnesses=("w1",))
+    replay = Replay(fleet, Policy())
+    replay.feed(Signal(t=0.0, kind="metrics_store", server="prometheus", value="failed"))
+    replay.finish(after_seconds=2000)
+    assert [one.fault for one in replay.council.open.values()] == ["monitor.blind"]
+    replay.engines["w1"].suspicions.by_key.clear()
+    replay.finish(after_seconds=3000)
+    assert not replay.council.open
+
+
+async def test_three_witnesses_confirm_a_scraped_xid_and_then_their_blindness(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    if shutil.which("prometheus") is None:
+        pytest.skip("Prometheus is not installed")
+    monkeypatch.setattr("detectors.witness.prometheus_watch.START_SECONDS", 0.0)
+    labels = 'gpu="0",UUID="GPU-1",pci_bus_id="00000000:3B:00.0",hostname="n1"'
+    page = [f"DCGM_FI_DEV_GPU_TEMP{{{labels}}} 60\n"]
+
+    async def metrics(_: web.Request) -> web.Response:
+        return web.Response(text="".join(page))
+
+    exporter = web.Application()
+    exporter.router.add_get("/metrics", metrics)
+    runner = web.AppRunner(exporter, shutdown_timeout=0.1)
+    await runner.setup()
+    await web.TCPSite(runner, "127.0.0.1", 0).start()
+    target = f"127.0.0.1:{runner.addresses[0][1]}"
+    scraping = (
+        "scrape_configs:\n- job_name: dcgm\n  scrape_interval: 1s\n"
+        f"  static_configs: [{{targets: ['{target}']}}]\n"
+    )
+
+    async def until(is_true: Callable[[], object]) -> None:
+        deadline = time.monotonic() + 300
+        while not is_true():
+            assert time.monotonic() < deadline, witnesses[0].warnings(None)
+            await asyncio.sleep(0.1)
+            views = json.loads(msgspec.json.encode((await witnesses[0].status()).open))
+            faults[:] = sorted(one["fault"] for one in views if one["state"] == "confirmed")
+
+    faults: list[str] = []
+    with ExitStack() as server:
+        url, _ = server.enter_context(prometheus(tmp_path, config=scraping))
+        make_secrets(tmp_path)
+        (tmp_path / "site.toml").write_text(
+            f'[prometheus]\nurl = "{url}"\ninterval_seconds = 1\n[[fleet.nodes]]\nnode = "n1"\n'
+            + watch_settings(tmp_path, free_members(3))
+        )
+        witnesses = [Witness(read_config(tmp_path / "site.toml"), f"w{n}") for n in (1, 2, 3)]
+        running = []
+        try:
+            for witness in witnesses:
+                ready = asyncio.Event()
+                running.append(asyncio.create_task(witness.run(ready.set)))
+                await ready.wait()
+            seen = "without an agent: 1 node (n1)"
+            await until(lambda: all(seen in str(one.warnings(None)) for one in witnesses))
+            page.append(f'DCGM_FI_DEV_XID_ERRORS{{{labels},err_code="79"}} 79\n')
+            await until(lambda: "gpu.fallen_off_bus" in faults and "monitor.blind" not in faults)
+            server.close()
+            await until(lambda: "monitor.blind" in faults)
+            await until(lambda: "cannot be watched" in str(witnesses[0].warnings(None)))
+            status = await witnesses[0].status()
+        finally:
+            for task in running:
+                task.cancel()
+            await asyncio.gather(*running, return_exceptions=True)
+            await runner.cleanup()
+    assert [one for one in faults if not one.startswith("monitor.")] == ["gpu.fallen_off_bus"]
+    assert "1 node without an agent cannot be watched" in str(status.warnings)
+    assert sum(one.engine.errors for one in witnesses) == 0
