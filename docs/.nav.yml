@@ -17,6 +17,7 @@ nav:
       - Connect:
           - how-to/schedulers.md
           - how-to/alerting.md
+          - how-to/prometheus.md
           - how-to/grafana.md
           - how-to/opentelemetry.md
           - how-to/other-tools.md

@@ -46,6 +46,8 @@ def test_tutorial(page: Path, tmp_path: Path) -> None:
         pytest.skip("needs root, and ip")
     if page.stem == "slurm" and shutil.which("slurmctld") is None:
         pytest.skip("Slurm is not installed")
+    if page.stem == "your-past" and shutil.which("promtool") is None:
+        pytest.skip("Prometheus is not installed")
     text = page.read_text()
     blocks = re.findall(r"```sh\n(.*?)```\n(?:\n```text\n(.*?)```)?", text, re.S)
     assert text.count("```") == sum(4 if shown else 2 for _, shown in blocks), "a block is not run"
