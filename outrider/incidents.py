@@ -17,6 +17,7 @@ from typing import Annotated, Final, Literal
 import msgspec
 
 from outrider.signals import KINDS, Subject
+from outrider.wire import ReplayPlan
 
 Effect = Literal["confirm", "veto", "neutral"]
 ActionName = Literal[
@@ -100,6 +101,14 @@ def confirmation(t: float, kind: str, subject: Subject, text: str) -> Evidence:
     return Evidence(t=t, kind=kind, subject=subject, effect="confirm", text=text, layer=KINDS[kind])
 
 
+class ReplayVerdict(msgspec.Struct, frozen=True, kw_only=True):
+    """What a replay showed of the `step` that went wrong. `data` includes the program."""
+
+    cause: Literal["hardware", "data"]
+    sure: bool
+    step: int
+
+
 class FaultDetails(msgspec.Struct, kw_only=True, omit_defaults=True):
     """Details of a fault beyond its subject. None: unknown, or does not apply.
 
@@ -119,6 +128,8 @@ class FaultDetails(msgspec.Struct, kw_only=True, omit_defaults=True):
         last_seq: number of the last heartbeat.
         silent_since: when the node was last heard, seconds on the witness's clock.
         sticky: the fault does not pass by itself.
+        replay: the steps that the job's restart runs again, or skips.
+        verdict: of the replay that found the fault.
     """
 
     attempt: int | None = None
@@ -137,6 +148,13 @@ class FaultDetails(msgspec.Struct, kw_only=True, omit_defaults=True):
     last_seq: float | None = None
     silent_since: float | None = None
     sticky: bool | None = None
+    replay: ReplayPlan | None = None
+    verdict: ReplayVerdict | None = None
+
+    @property
+    def awaits_verdict(self) -> bool:
+        """Whether the fault asks for a replay, whose verdict is to replace it."""
+        return self.replay is not None and self.verdict is None
 
     def update(self, newer: "FaultDetails") -> bool:
         """Take over every value that `newer` has. Return whether one changed."""
@@ -422,6 +440,7 @@ class RestartTarget(msgspec.Struct, frozen=True, kw_only=True):
         attempt: the attempt to end.
         launch: the submission that it belongs to; None: unknown.
         user: number of the user that the job runs as; None: unknown.
+        replay: the steps that the next attempt runs again, or skips.
     """
 
     job: str
@@ -430,6 +449,7 @@ class RestartTarget(msgspec.Struct, frozen=True, kw_only=True):
     user: int | None = None
     replace: tuple[Replace, ...] = ()
     resume: Resume = Resume()
+    replay: ReplayPlan | msgspec.UnsetType = msgspec.UNSET
 
 
 class PageTarget(msgspec.Struct, frozen=True, kw_only=True):

@@ -411,6 +411,13 @@ _ALL: Final[tuple[Metric, ...]] = (
         help="Actions refused by mode, limit or brake, by reason code.",
     ),
     Metric(
+        name="outrider_replay_verdicts_total",
+        type="counter",
+        component="witness",
+        labels=("cause", "sure"),
+        help="Verdicts of replays after a spoiled loss: hardware or data; sure is true or false.",
+    ),
+    Metric(
         name="outrider_votes_total",
         type="counter",
         component="witness",

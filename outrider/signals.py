@@ -38,6 +38,8 @@ KINDS: Final[dict[str, Layer]] = {
     "collective_error": "communication",
     "flight_record": "communication",
     "step": "application",
+    # A rank's own figures around a step that went wrong; the value is that step.
+    "figures": "application",
     "phase": "application",
     "stacks": "application",
     "rank_gpus": "application",
@@ -333,6 +335,29 @@ class StepPayload(Payload):
     unchanged: int | None = None
     stage: int | None = None
     reference_loss: _Positive | None = None
+
+
+_Number = Annotated[str, msgspec.Meta(max_length=32)] | None
+_Samples = Annotated[str, msgspec.Meta(max_length=400)]
+
+
+class FiguresPayload(Payload):
+    """A rank's own figures of its last steps.
+
+    Attributes:
+        state: `odd`: its steps have gone wrong; `calm`: they are sound again; `replayed`: it has
+            run the steps of a replay.
+        steps: number, loss, gradient norm and samples of each; the figures as exact text.
+        by_loss: the first wrong step has a wrong loss, and not only a wrong gradient norm.
+        can_skip: the script skips the steps that it is asked to.
+    """
+
+    state: str | None = None
+    steps: Annotated[
+        tuple[tuple[int, _Number, _Number, _Samples], ...], msgspec.Meta(max_length=16)
+    ] = ()
+    by_loss: bool = False
+    can_skip: bool = False
 
 
 class GpuPayload(Payload):
@@ -793,6 +818,7 @@ PAYLOADS: Final[dict[str, type[Payload]]] = {
     "collective_error": CollectiveErrorPayload,
     "flight_record": FlightRecordPayload,
     "step": StepPayload,
+    "figures": FiguresPayload,
     "phase": PhasePayload,
     "stacks": StacksPayload,
     "rank_gpus": RankGpusPayload,
@@ -810,6 +836,7 @@ _OPEN: Final = frozenset({"port_counters", "flight_record", "snapshot"})
 _NUMERIC: Final = frozenset(
     {
         "step",
+        "figures",
         "xid",
         "sxid",
         "gpu_count",

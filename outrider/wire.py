@@ -82,6 +82,22 @@ _Rank = Annotated[int, msgspec.Meta(ge=0, le=1 << 20)]
 OrderName = Literal["probe", "copy", "publish", "drop", "stop", "restart", "release", "unknown"]
 
 
+class ReplayPlan(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """Steps that a job's next attempt runs again or `skips`, from a state before them.
+
+    Attributes:
+        first, last: the steps that went wrong.
+        earliest: the job does not go back to an older snapshot than that of this step.
+        node: whose slots move to a spare; None: no node is suspected.
+    """
+
+    first: int
+    last: int
+    earliest: int
+    node: str | None = None
+    skips: bool = False
+
+
 class Order(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """A request from a witness to one node's agent.
 
@@ -99,6 +115,7 @@ class Order(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         without: nodes that must not take part in the job's next attempt (`restart`).
         resume: the rule of the snapshot that the next attempt resumes from (`restart`).
         stalled: take the ranks' stacks and flight records in place of a copy (`copy`).
+        replay: what the later attempts of the submission `launch` do (`drop`).
     """
 
     number: int
@@ -120,6 +137,8 @@ class Order(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     resume: str | None = None
     stalled: bool = False
     rank_ranges: tuple[tuple[_Rank, _Rank], ...] = ()
+    replay: ReplayPlan | None = None
+    launch: str | None = None
 
     def with_listed_ranks(self) -> "Order":
         """Return the order with `ranks` in place of `rank_ranges`."""

@@ -10,7 +10,7 @@ import os
 import time
 from collections.abc import Callable
 from operator import is_
-from typing import Any, TypedDict
+from typing import Any, TypedDict, TypeVar
 
 import msgspec
 
@@ -45,11 +45,12 @@ RECONNECT_SECONDS = 5.0
 STOPS_REMEMBERED = 64
 #: Exits remembered, so that none is reported twice.
 EXITS_REMEMBERED = 512
-#: Jobs without the SDK whose user is remembered.
+#: Jobs whose replay is remembered, and those without the SDK whose user is.
 JOBS_REMEMBERED = 256
 #: The memory of a rank that has exited is kept this long for its copy to be read; a new attempt
 #: frees it earlier.
 ENDED_MEMORY_SECONDS = 600.0
+_Value = TypeVar("_Value")
 _COMMANDS: dict[str, Command] = {
     "copy": "copy",
     "publish": "publish",
@@ -269,6 +270,7 @@ class RankManager:
         launchers: returns how many launchers are connected.
         partner: keeps copies on a second node.
         on_change: called when a rank starts or exits.
+        replays: returns whether the site's policy allows a replay of a job.
     """
 
     def __init__(
@@ -283,6 +285,7 @@ class RankManager:
         launchers: Callable[[], int],
         partner: PartnerCopies,
         on_change: Callable[[], None],
+        replays: Callable[[str], bool] = lambda _: False,
     ) -> None:
         self._loop = loop
         self._node = node
@@ -292,6 +295,9 @@ class RankManager:
         self._step_seconds = step_seconds
         self._launchers = launchers
         self._on_change = on_change
+        self._replays = replays
+        #: Job -> the newest order with a replay, for the ranks of its later attempts.
+        self._replay_orders: dict[str, Order] = {}
         self._snapshot_progress = SnapshotProgress(emit)
         self._reporters: dict[int, ProgressReporter] = {}
         self._reported_exits: dict[tuple[str, int, int, int], int | None] = {}
@@ -375,6 +381,8 @@ class RankManager:
         if order.order == "drop" and order.attempt is not None:
             self.table.disown(order.job, order.attempt)
             self._partner.remove(order.job, order.attempt)
+            if order.replay is not None and order.job is not None:
+                _remember(self._replay_orders, order.job, order)
             return 0
         deadline_ns = 0
         if order.deadline_s is not None:
@@ -448,11 +456,7 @@ class RankManager:
         """Note who runs the jobs that do not use the SDK."""
         user = signal.data.get("user")
         if signal.kind == "job" and signal.job is not None and isinstance(user, int):
-            known = self._users_of_others
-            known.pop(signal.job, None)
-            known[signal.job] = user
-            while len(known) > JOBS_REMEMBERED:
-                del known[next(iter(known))]
+            _remember(self._users_of_others, signal.job, user)
 
     def on_rank_hello(self, rank: RankIdentity, connection: Connection) -> None:
         """Assign memory files to a rank and pass it their descriptors."""
@@ -475,7 +479,7 @@ class RankManager:
         if id(slot) not in self._reporters:
             self._track(slot)
         slot.is_unseen = False
-        answer = {
+        answer: dict[str, object] = {
             "ok": True,
             "node": self._node,
             "progress": str(slot.progress),
@@ -485,6 +489,11 @@ class RankManager:
             "copies_at": self._partner.place,
             "stacks": True,
         }
+        if self._replays(slot.rank.job):
+            answer["figures"] = True
+        order = self._replay_orders.get(slot.rank.job)
+        if order is not None and _follows(slot.rank, order):
+            answer["replay"] = {**msgspec.to_builtins(order.replay), "fence": order.fence}
         with slot.descriptors() as descriptors:
             connection.reply(answer, descriptors)
 
@@ -579,6 +588,10 @@ class RankManager:
         trainer, side = slot.read_cells()
         if trainer is not None and trainer.step >= 0:
             slot.release_previous()
+            order = self._replay_orders.get(slot.rank.job)
+            is_past = order and order.replay and trainer.step > order.replay.last
+            if order and is_past and _follows(slot.rank, order):
+                del self._replay_orders[slot.rank.job]  # or the next restart would go back again
         for signal in reporter.update(trainer, side, now):
             self._emit(signal)
 
@@ -642,6 +655,19 @@ class RankManager:
 
     def _subject(self, job: str, rank: int) -> RankNames:
         return {"node": self._node, "job": job, "rank": rank}
+
+
+def _remember(known: dict[str, _Value], job: str, value: _Value) -> None:
+    known.pop(job, None)
+    known[job] = value
+    while len(known) > JOBS_REMEMBERED:
+        del known[next(iter(known))]
+
+
+def _follows(rank: RankIdentity, order: Order) -> bool:
+    """Return whether a rank is of an attempt that was started after an order for its submission."""
+    is_later = rank.attempt > (order.attempt or 0) and rank.fence >= order.fence
+    return is_later and order.launch in (None, rank.launch)
 
 
 def _is_stopped_by(order: Order, rank: RankIdentity) -> bool:

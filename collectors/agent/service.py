@@ -267,6 +267,7 @@ class Agent:
             launchers=lambda: self.server.connected("launcher"),
             partner=self.partner,
             on_change=self._on_ranks_changed,
+            replays=site_policy(config).replays,
         )
         self.server = LocalSocketServer(
             self.loop,

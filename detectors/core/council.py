@@ -310,6 +310,9 @@ class Council:
                 continue
             if incident.response != "restart":
                 continue
+            ballot = self.vote_table.ballots.get(incident.keys[0])
+            if incident.details.awaits_verdict and ballot and ballot.is_suspected(now):
+                continue  # the job steps, and is in its replay
             awaits_approval = incident.id in self.recovery.safety.approvals.deadlines
             if awaits_approval and self.store.jobs_on_faulty_gpu(incident):
                 continue  # its launcher started the job again, on the same GPU

@@ -4,6 +4,7 @@ There is one incident for each cause, however many signals, ranks or collectors 
 """
 
 from collections.abc import Iterable
+from dataclasses import replace
 from typing import Any
 
 import msgspec
@@ -20,6 +21,7 @@ from outrider.incidents import (
     WITHOUT_EFFECT,
     Decision,
     Incident,
+    OperatorEvent,
     Progress,
     State,
     Verdict,
@@ -489,7 +491,25 @@ class IncidentStore:
         if reason:
             because = f": {reason}" if reason not in incident.explanation else ""
             incident.explanation = f"{incident.explanation}; {state.value}{because}"
-        return [incident.change(now, state.value)]
+        return [incident.change(now, state.value), *self._return_suspect(incident, now)]
+
+    def _return_suspect(self, incident: Incident, now: float) -> list[Decision]:
+        """Release the node that a job left for a replay, unless something is known against it.
+
+        Until then the job's launchers do not use it, not even as a spare.
+        """
+        node = incident.details.replay.node if incident.details.replay else None
+        recovery = self.recovery
+        if node is None or node in recovery.quarantined or recovery.guard.maintained((), [node]):
+            return []
+        restarts = [recovery.actions[one] for one in incident.actions if one in recovery.actions]
+        has_left = any(item.from_ == node for action in restarts for item in action.replace)
+        others = [self.open[name] for name in self._index.on_node.get(node, ())]
+        if not has_left or any(one.response in ("drain", "restart") for one in others):
+            return []
+        reason = "nothing was found against it"
+        event = OperatorEvent(kind="release", target=node, who="the replay", reason=reason)
+        return [replace(recovery.release(event, {}, now), incident=incident.id)]
 
     def _drop_oldest(self) -> None:
         if len(self.incidents) < max(INCIDENTS_MAX, len(self.open) + INCIDENTS_MAX // 4):

@@ -38,11 +38,13 @@ from outrider.incidents import (
     short_hash,
     taken_out,
 )
+from outrider.wire import ReplayPlan
 
 #: Faults after which the job's present state must not be saved: the last good snapshot is used.
 POISONED = frozenset(
     {
         "job.loss_nan",
+        "job.bad_batch",
         "job.resume_mismatch",
         "gpu.sdc",
         "storage.hang",
@@ -110,10 +112,12 @@ class RestartPlan:
         rule: `newest` (the emergency snapshot if it is committed in time), `last_good` (none from
             the time of the fault) or `previous` (one before the newest: the job failed again and
             again without a new one).
+        replay: the steps that it runs again, or skips.
     """
 
     replace: tuple[Replace, ...]
     rule: str
+    replay: ReplayPlan | None = None
 
 
 class OrderedAction(msgspec.Struct, frozen=True, kw_only=True):
@@ -256,7 +260,7 @@ def plan_actions(
     match response:
         case "restart":
             restarted = [state for state in jobs if state.name in restarts]
-            if incident.fault not in POISONED:
+            if incident.fault not in POISONED and incident.details.replay is None:
                 plan += [_snapshot(state, incident) for state in jobs]
             plan += [_on_node("quarantine", node, cluster) for node in taken_out(incident)]
             plan += [_restart(state, restarts[state.name]) for state in restarted]
@@ -312,6 +316,7 @@ def _restart(state: JobState, plan: RestartPlan) -> PlannedAction:
         user=state.user,
         replace=plan.replace,
         resume=Resume(rule=plan.rule),
+        replay=plan.replay or msgspec.UNSET,
     )
     nodes = sorted({item.to for item in plan.replace if item.to})
     return PlannedAction("restart", target, [state.name], nodes)
@@ -628,7 +633,9 @@ class Recovery:
                 incident.fault == "job.loss_nan" or not is_exit(incident)
             ):
                 rule = "last_good"
-            plans[state.name] = RestartPlan(self._replace(incident, state, unfit, spares), rule)
+            replace = self._replace(incident, state, unfit, spares)
+            replay = incident.details.replay
+            plans[state.name] = RestartPlan(replace, "last_good" if replay else rule, replay)
         return plans
 
     def _replace(
@@ -671,6 +678,11 @@ class Recovery:
             slots = [slot for slot in state.node_ranks.get(node, ()) if slot not in moved]
             spare = spare_for(node, unfit | out) if slots else None
             replace += [Replace(slot=slot, from_=node, to=spare) for slot in slots]
+        suspect = incident.details.replay.node if incident.details.replay else None
+        slots = [slot for slot in state.node_ranks.get(suspect or "", ()) if slot not in moved]
+        # Its node may well be healthy: without a spare, the job does not wait for another one.
+        if suspect and slots and (spare := spare_for(suspect, unfit | {suspect})):
+            replace += [Replace(slot=slot, from_=suspect, to=spare) for slot in slots]
         return tuple(replace)
 
     def moving_to(self, node: str) -> list[JobState]:

@@ -42,6 +42,7 @@ class RuleList(Events):
         self._for_stall_causes = _overriding("stall_cause_reported", rules)
         self._for_advances = _overriding("job_advanced", rules)
         self._for_steps = _overriding("step_reported", rules)
+        self._for_losses = _overriding("loss_is_spoiled", rules)
         self.handlers: dict[str, list[Handler]] = {}
         for rule in rules:
             for kind, handler in rule.reads().items():
@@ -103,6 +104,14 @@ class RuleList(Events):
     def rank_is_slow(self, node: str, index: int | None, text: str, now: float) -> None:
         for rule in self._all:
             rule.rank_is_slow(node, index, text, now)
+
+    def loss_is_spoiled(
+        self, state: JobState, fault: str, response: str | None, now: float
+    ) -> str | None:
+        for rule in self._for_losses:
+            if other := rule.loss_is_spoiled(state, fault, response, now):
+                return other
+        return None
 
     def job_stalled(self, job: str, now: float, text: str) -> None:
         for rule in self._all:

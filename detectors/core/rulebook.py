@@ -24,6 +24,7 @@ from detectors.core.rules.metrics_stores import MetricsStoreRule
 from detectors.core.rules.node_reports import NodeReportRule
 from detectors.core.rules.pcie import PciePortRule
 from detectors.core.rules.port_links import PortLinkRule
+from detectors.core.rules.replays import ReplayRule
 from detectors.core.rules.silent_nodes import SilenceRule
 from detectors.core.rules.steps import StepRules
 from detectors.core.rules.storage import StorageRule
@@ -88,6 +89,7 @@ def add_rules(
             exits,
             hangs,
             StepRules(context),
+            ReplayRule(context),
             heartbeats,
             unstable,  # before `silence`, which forgets a node that has returned
             silence,

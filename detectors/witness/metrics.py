@@ -106,6 +106,7 @@ class DecisionCounts:
         self._events: Counter[tuple[str, str]] = Counter()
         self._outcomes: Counter[tuple[str, str]] = Counter()
         self._refusals: Counter[str] = Counter()
+        self._verdicts: Counter[tuple[str, str]] = Counter()
 
     def add_decision(self, decision: Decision, records: Records) -> None:
         """Count a committed decision. `records`: as they are after it."""
@@ -113,6 +114,9 @@ class DecisionCounts:
             case IncidentChange():
                 self._events[decision.fault, decision.event] += 1
                 self._add_seconds(decision, records)
+                # An incident is suspected once, and may be confirmed again.
+                if decision.event == "suspected" and (verdict := decision.details.verdict):
+                    self._verdicts[verdict.cause, str(verdict.sure).lower()] += 1
             case Action(refused=str() as why):
                 self._outcomes[decision.action, "refused"] += 1
                 self._refusals[refusal_code(why)] += 1
@@ -137,6 +141,8 @@ class DecisionCounts:
             yield "outrider_actions_total", labels, float(count)
         for reason, count in self._refusals.items():
             yield "outrider_refusals_total", (reason,), float(count)
+        for labels, count in self._verdicts.items():
+            yield "outrider_replay_verdicts_total", labels, float(count)
 
     def _add_seconds(self, change: IncidentChange, records: Records) -> None:
         record = records.get(change.incident)

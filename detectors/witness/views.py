@@ -11,7 +11,7 @@ import msgspec
 from msgspec import UNSET, UnsetType
 
 from detectors.core.recovery import NewestRestart
-from outrider.incidents import CrashLoop, Replace, ResultDetail, Standstill
+from outrider.incidents import CrashLoop, Replace, ReplayVerdict, ResultDetail, Standstill
 from outrider.signals import Subject, valid_part
 from outrider.wire import UNREADABLE
 
@@ -85,6 +85,7 @@ class DetailsView(msgspec.Struct, frozen=True, kw_only=True):
     approval: str | None = None
     false_alarm: str | None = None
     merged_into: str | None = None
+    verdict: ReplayVerdict | None = None
 
 
 class IncidentView(msgspec.Struct, frozen=True, kw_only=True, rename={"details": "extra"}):

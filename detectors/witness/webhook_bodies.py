@@ -178,7 +178,7 @@ def webhook_body(
     rest = {
         key: value
         for key, value in target.items()
-        if key not in ("job", "node", "replace", "resume")
+        if key not in ("job", "node", "replace", "resume", "replay")
     }
     data = {
         "incident": incident.incident,
@@ -305,7 +305,8 @@ def action_orders(action: Action, jobs: dict[str, Job]) -> list[OrderTo]:
     """Return what agents must do for an action.
 
     A snapshot is published by all nodes of the job; a node in quarantine stops its ranks. Before
-    a restart from the last good snapshot, newer copies in memory are dropped.
+    a restart from the last good snapshot, newer copies in memory are dropped; that order also
+    says which steps a replay runs again.
     """
     if action.refused or action.dry_run:
         return []
@@ -315,7 +316,16 @@ def action_orders(action: Action, jobs: dict[str, Job]) -> list[OrderTo]:
         case RestartTarget() as restart if restart.resume.rule == "last_good":
             name = f"{action.decision_id}.drop"
             order = Order(number=0, id=name, order="drop", job=restart.job, attempt=restart.attempt)
-            return _to_nodes_of(jobs.get(restart.job), order, COPY_SECONDS)
+            if not restart.replay:
+                return _to_nodes_of(jobs.get(restart.job), order, COPY_SECONDS)
+            order = msgspec.structs.replace(
+                order, replay=restart.replay, launch=restart.launch, fence=action.fence
+            )
+            spares = sorted({item.to for item in restart.replace if item.to})
+            return [
+                *_to_nodes_of(jobs.get(restart.job), order, DROP_SECONDS),
+                *(OrderTo(to=spare, order=order, keep_seconds=DROP_SECONDS) for spare in spares),
+            ]
         case NodeTarget(node=node) if action.action == "quarantine":
             order = Order(
                 number=0,

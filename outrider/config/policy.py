@@ -50,6 +50,8 @@ class ScopeRule(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields
     hang_seconds: float | None = None
     #: Jobs only: `hung_after_seconds` of this job.
     hung_after_seconds: float | None = None
+    #: Jobs only: `verdict_by_replay` of this job.
+    verdict_by_replay: bool | None = None
 
 
 class PolicySection(DetectionSection, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -117,6 +119,11 @@ class PolicySection(DetectionSection, frozen=True, kw_only=True, forbid_unknown_
     repairs: tuple[Literal["reset_gpu", "reboot_node"], ...] = ()
     #: Seconds for which an ordered repair waits until its node is idle.
     repair_deadline_seconds: float = 86400.0
+    #: Whether a job with a NaN or a lasting spike runs those steps again, to show whether a GPU or
+    #: the data is the cause. Agents need this key too. `verdict.md` describes it.
+    verdict_by_replay: bool = False
+    #: Most sound steps that a job runs again to reach the steps of a replay.
+    replay_steps_max: int = 5000
 
     # --- Mass failures ---
     #: Number of nodes that may be lost within `brake_window_seconds` without a common cause. If
@@ -167,9 +174,14 @@ class PolicySection(DetectionSection, frozen=True, kw_only=True, forbid_unknown_
         for name, rule in self.groups.items():
             if not rule.nodes or rule.mode is None:
                 raise ValueError(f'groups."{name}": a group needs nodes and a mode')
-            for key in ("hang_seconds", "hung_after_seconds"):
+            for key in ("hang_seconds", "hung_after_seconds", "verdict_by_replay"):
                 if getattr(rule, key) is not None:
                     raise ValueError(f'groups."{name}".{key}: only jobs have it')
+
+    def replays(self, job: str) -> bool:
+        """Return whether a job with a spoiled loss runs those steps again."""
+        own = self.jobs[job].verdict_by_replay if job in self.jobs else None
+        return self.verdict_by_replay if own is None else own
 
     def combined(self, site_mode: Mode, detection: DetectionSection) -> "PolicySection":
         """Return this policy with the site's mode, if it has none, and the keys of `[detection]`.

@@ -9,7 +9,7 @@
 import contextlib
 import sys
 import tempfile
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from pathlib import Path
 from typing import Final, Literal, NamedTuple
 
@@ -122,6 +122,24 @@ class StateFinder(contextlib.ExitStack):
             raise RestoreError(f"all snapshots are damaged: {reasons}")
         return found
 
+    def can_go_back(self, steps: range, fence: int) -> bool:
+        """Return whether to resume after one of these steps, by an order with this fence.
+
+        Not if there is no such state, nor if the job has saved a later step since. Collective.
+        """
+        world = self._identity.world
+        sets = self._list()
+        later = [one for one in sets if one.step >= steps.stop]
+        if not on_all_ranks(all(one.fence < fence for one in later), world):
+            return False
+        sound = self._agree(
+            lambda last: self._first_sound((one for one in sets if one.step <= last), "disk"),
+            steps.stop - 1,
+        )
+        if sound is None:  # a job without any snapshot begins again
+            return on_all_ranks(not sets and not self._identity.archive, world) and -1 in steps
+        return sound.step in steps
+
     @property
     def skipped(self) -> bool:
         """Whether a snapshot was passed over because it is damaged."""
@@ -152,10 +170,10 @@ class StateFinder(contextlib.ExitStack):
             except RestoreError:
                 extremes(_REFUSED, world)  # the other ranks wait for this one's answer
                 raise
-            limit, highest = extremes(-1 if own is None else own.step, world)
+            limit, largest = extremes(-1 if own is None else own.step, world)
             if limit == _REFUSED:
                 raise RestoreError("another rank cannot load the snapshot: its log says why")
-            if limit == highest:
+            if limit == largest:
                 return own
 
     def _copies_of(self, steps: range) -> Iterator[SavedState]:
@@ -294,10 +312,10 @@ def newest_sound_step(identity: RankIdentity) -> int | None:
 
     sets = usable_sets(identity.root, identity.job, slot=_only_slot(identity)).sets
     step = sys.maxsize
-    highest = None
-    while step != highest:
+    largest = None
+    while step != largest:
         own = next((one.step for one in sets if one.step <= step and is_sound(one)), -1)
-        step, highest = extremes(own, identity.world)
+        step, largest = extremes(own, identity.world)
     if identity.world == 1 and identity.attempt > 1:
         for copy in _copies_in([identity.copies], identity):
             assert isinstance(copy.shard, memoryview)
@@ -323,14 +341,20 @@ def on_all_ranks(condition: bool, world: int) -> bool:
 
 def extremes(value: int, world: int) -> tuple[int, int]:
     """Return the lowest and the highest of all ranks' values."""
+    negated, largest = highest([-value, value], world)
+    return -negated, largest
+
+
+def highest(values: Sequence[int], world: int) -> list[int]:
+    """Return the highest of all ranks' values at each place."""
     import torch
     import torch.distributed as dist
 
     if not has_process_group(world):
-        return value, value
+        return list(values)
     # Pairs such as `cpu:gloo,cuda:nccl`, also where the script has named no backend.
     kinds = [one.partition(":")[0] for one in dist.get_backend_config().split(",")]
     device = "cpu" if "cpu" in kinds else kinds[0]
-    values = torch.tensor([value, -value], dtype=torch.int64, device=device)
-    dist.all_reduce(values, op=dist.ReduceOp.MIN)
-    return int(values[0]), -int(values[1])
+    negated = torch.tensor([-one for one in values], dtype=torch.int64, device=device)
+    dist.all_reduce(negated, op=dist.ReduceOp.MIN)
+    return [-int(one) for one in negated]

@@ -1,6 +1,7 @@
 """The start of a run: load the saved state if it is this run's, check it, and say what is lost."""
 
 import contextlib
+import sys
 import time
 from collections.abc import Callable
 
@@ -14,6 +15,7 @@ from outrider.sdk.progress import Boundary
 from outrider.sdk.randomness import RandomGenerators
 from outrider.sdk.rank_states import RankStates, proof_of
 from outrider.sdk.recorder import Recorder
+from outrider.sdk.replays import ReplayOrder, Replays
 from outrider.sdk.restoring import SavedState, StateFinder, on_all_ranks
 from outrider.sdk.resume_check import LossCheck, probe_output, why_not_loaded, why_other_output
 from outrider.sdk.snapshotter import RankContext
@@ -30,6 +32,8 @@ class Resumer:
 
     Attributes:
         was_finished: the run had been marked as finished.
+        replayed: the steps that this attempt runs again by the site's order; None: none.
+        skipped: first and last step of each run of steps that the job skips.
     """
 
     def __init__(
@@ -54,15 +58,24 @@ class Resumer:
         self._report_mismatch = report_mismatch
         self._reported = False
         self.was_finished = False
+        self.replayed: range | None = None
+        self.skipped: list[tuple[int, int]] = []
+        #: The first step that went wrong, if the job goes back to before it.
+        self._wrong_step: int | None = None
 
     def restore(
-        self, facts: RankFacts | None, previous: SharedFile, steps: range
+        self,
+        facts: RankFacts | None,
+        previous: SharedFile,
+        steps: range,
+        order: ReplayOrder | None = None,
     ) -> SavedState | None:
         """Load the newest sound state if it is of one of these steps. Collective.
 
         Args:
             facts: of this rank; None: its state is not saved.
             previous: the agent's copy area of the last attempt.
+            order: of a replay, if this rank's agent has one.
 
         Raises:
             RestoreError, StaleFenceError: see `Run.restore`.
@@ -73,9 +86,10 @@ class Resumer:
         if identity.run > 1 and identity.slot == 0:  # a scheduler knows the first run's folder only
             with contextlib.suppress(OSError):
                 raise_fence(identity.root, identity.job, identity.fence)
+        replays = Replays(identity, job_folder(identity.root, identity.job), order)
         with StateFinder(identity, facts, self._context.notify, previous) as finder:
             try:
-                saved = finder.find(steps.stop - 1)
+                saved = self._find(finder, replays, steps)
             except StaleFenceError as stale:
                 if identity.fence:
                     raise
@@ -123,6 +137,27 @@ class Resumer:
             )
         return saved
 
+    def _find(self, finder: StateFinder, replays: Replays, steps: range) -> SavedState | None:
+        """Return the newest sound state, or the one that a replay goes back to. Collective."""
+        order = replays.order
+        # A caller that names its last step has prepared its data for that one.
+        if order is not None and (steps.stop > sys.maxsize or steps.stop <= order.first):
+            earliest = max(order.earliest, steps.start if steps.start else -1)
+            sound = range(earliest, min(order.first, steps.stop))
+            if finder.can_go_back(sound, order.fence):
+                saved = finder.find(sound.stop - 1)
+                step = -1 if saved is None else saved.step
+                replays.begin(step)
+                self._context.notify("gone_back", step)
+                self._wrong_step = order.first
+                self.replayed = None if order.skips else range(order.first, order.last + 1)
+                self.skipped = replays.skipped
+                return saved
+        saved = finder.find(steps.stop - 1)
+        if saved is not None or self._identity.attempt > 1:  # else this is a new run
+            self.skipped = replays.skipped
+        return saved
+
     def report(self, next_step: int, why: str, *, together: bool = False) -> None:
         """Say, once, how many steps are lost by beginning with this one."""
         if not self._reported:
@@ -135,6 +170,8 @@ class Resumer:
         identity = self._identity
         if why := self._context.copier.not_saved:
             return f"its state is not saved, because {why}"
+        if self._wrong_step is not None:
+            return f"step {self._wrong_step} went wrong"
         if finder.skipped:
             return "a newer snapshot is damaged"
         if saved and saved.source == "memory" and (not saved.snapshot or identity.world == 1):
@@ -207,7 +244,7 @@ class Resumer:
         with contextlib.suppress(SnapshotError):  # parameters that are not listed yet
             self._report_mismatch(why_not_loaded(lay_out(self._state.trained()), tensors))
         is_own = facts.get("slot") == identity.slot  # a replica has other data, and so other losses
-        if is_own:
+        if is_own and saved.step + 1 != self._wrong_step:
             found = saved.snapshot
             record = found.folder / next_loss_name(identity.slot, found.fence) if found else None
             self._losses.expect(saved.step + 1, facts.get("losses", ()), record)

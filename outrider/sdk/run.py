@@ -24,6 +24,7 @@ from outrider.sdk.failures import SigtermListener, describe_failure
 from outrider.sdk.interrupts import DeferredInterrupt
 from outrider.sdk.log import NO_SNAPSHOTS, info, warn_once
 from outrider.sdk.loop_state import LoopState, StepCount
+from outrider.sdk.odd_steps import OddSteps
 from outrider.sdk.optimizers import has_hooks
 from outrider.sdk.own_work import OwnWork
 from outrider.sdk.parameter_changes import ParameterChanges
@@ -53,6 +54,7 @@ from outrider.snapshots.restore import newest_step
 #: More steps than gradients are accumulated over.
 _STEPS_WITHOUT_OPTIMIZER: Final = 1000
 _LOSS: Final = cells.FIGURES.index("loss")
+_NORM: Final = cells.FIGURES.index("grad_norm")
 
 
 class Run:
@@ -149,6 +151,8 @@ class Run:
         self._side = SideThread(
             context, self._snapshotter, self._sigterm, peers or {}, gpu_uuid=self._device.uuid()
         )
+        self._odd_steps = OddSteps(self._side.notify_figures, has_scaler=state.has_scaler)
+        self._samples: object = None
         self._recorder: Recorder | None = None
         self._resumer: Resumer | None = None
         if identity.root is not None and self._states is not None:
@@ -339,6 +343,7 @@ class Run:
         data_s: float | None = None,
         compute_s: float | None = None,
         wait_s: float | None = None,
+        samples: object = None,
     ) -> None:
         """Report figures of the step in flight.
 
@@ -357,7 +362,10 @@ class Run:
             compute_s: seconds of this rank's own work; default: the forward pass of DDP, FSDP2 or
                 a stage of torch's pipelines.
             wait_s: seconds this rank waited for others.
+            samples: numbers or names of this rank's samples, for the page about a bad batch.
         """
+        if samples is not None:
+            self._samples = samples
         self._progress.report((loss, grad_norm, lr, tokens, data_s, compute_s, wait_s))
 
     def phase(self, name: cells.Phase) -> None:
@@ -405,6 +413,7 @@ class Run:
         if self.loop.passes is not None:
             self.loop.passes.before_restore()
         previous: SharedFile = ""
+        order = None
         if facts is not None:
             launcher_notes.note_resumes()
             if after >= 0:  # the script's checkpoint has changed the parameter groups
@@ -414,8 +423,10 @@ class Run:
                 files := self._side.agent_files()
             ):
                 previous = files.previous
+                order = files.replay if self.place.run == 1 else None
         with self._device.as_current():  # the ranks compare their findings on it
-            saved = self._resumer.restore(facts, previous, range(after + 1, up_to + 1))
+            saved = self._resumer.restore(facts, previous, range(after + 1, up_to + 1), order)
+            self._odd_steps.replayed = self._resumer.replayed
             if saved is None:
                 return None
             if self._runs_behind:
@@ -616,8 +627,10 @@ class Run:
             figures, nans = progress.pop_figures(self._state.learning_rate)
             ended = None
             if not self.copier.not_saved:
-                reported = nans >> _LOSS & 1 or not math.isnan(figures[_LOSS])
-                ended = self._record_boundary(step, figures[_LOSS] if reported else None)
+                loss = _reported(figures, nans, _LOSS)
+                ended = self._record_boundary(step, loss)
+                if self._side.wants_figures and self._resumer is not None:
+                    self._note_figures(step, loss, _reported(figures, nans, _NORM))
             if self._runs_behind:
                 progress.end_step(figures, nans, ended or self._device.mark())
                 progress.update()
@@ -636,6 +649,25 @@ class Run:
         except Exception as error:  # monitoring must not stop the training
             progress.finished = step
             warn_once("end", f"error in monitoring of steps, training goes on: {error!r}")
+
+    def _note_figures(self, step: int, loss: float | None, norm: float | None) -> None:
+        samples = self._samples
+        self._samples = None
+        boundary = self._progress.boundary
+        try:
+            position = boundary.data if boundary.step == step else None
+            self._odd_steps.add(step, loss, norm, samples, position)
+        except Exception as error:  # the script may report anything as its samples
+            warn_once("figures", f"the figures of step {step} were not reported: {error!r}")
+
+    def _is_skipped(self) -> bool:
+        self._odd_steps.can_skip = True
+        step = self._progress.finished + 1
+        skipped = self._resumer.skipped if self._resumer is not None else ()
+        if not any(first <= step <= last for first, last in skipped):
+            return False
+        info(f"step {step} is skipped: it has a bad batch", always=self.place.slot == 0)
+        return True
 
     def _observe(self, step: int) -> None:
         """Add to a step's figures what the SDK finds out itself."""
@@ -863,6 +895,11 @@ def _seed_source(state: TrainingState, options: RunOptions, world: int) -> SeedS
     return "recorded" if options.leaves_random_open and not state.needs_every_rank else "saved"
 
 
+def _reported(figures: tuple[float, ...], nans: int, index: int) -> float | None:
+    """Return one of a step's figures; None: it was not reported."""
+    return figures[index] if nans >> index & 1 or not math.isnan(figures[index]) else None
+
+
 def _is_finite(tensor: Any) -> bool:
     """Return whether this rank's part of a tensor is finite, without a collective."""
     local = tensor.to_local() if hasattr(tensor, "to_local") else tensor
@@ -882,7 +919,16 @@ class Step:
         """The step in flight; the first is 0."""
         return self._run.next_step
 
-    def report(self, **figures: float | None) -> None:
+    @property
+    def is_skipped(self) -> bool:
+        """Whether a replay has shown this step's batch to be bad; the same on all ranks.
+
+        A script that reads it in every step allows such steps to be skipped. It then has to leave
+        the step at once, with its batch fetched and without forward pass or optimizer.
+        """
+        return self._run._is_skipped()
+
+    def report(self, **figures: Any) -> None:
         """Report figures of this step; see `Run.report`."""
         self._run.report(**figures)
 

@@ -29,6 +29,7 @@ from outrider.sdk import cells, graph_captures, progress_page
 from outrider.sdk.area import LAST_CELLS, CopyArea, SharedFile
 from outrider.sdk.failures import PeerTimeout, SigtermListener, StallDetector
 from outrider.sdk.log import warn_once
+from outrider.sdk.replays import ReplayOrder
 from outrider.sdk.settings import why_not_writable
 from outrider.sdk.snapshotter import RankContext, Snapshotter
 from outrider.sdk.stack_reporter import report_stacks
@@ -80,6 +81,8 @@ class AgentFiles:
         inodes: (device, inode) of the two, which show whether they are new.
         previous: the copy area of this slot's last attempt; empty: there is none.
         rack, copies_at: of the node, see `replicas.RankInfo`.
+        wants_figures: the site allows replays of this job.
+        replay: the site's order for this attempt.
     """
 
     progress: SharedFile
@@ -89,6 +92,8 @@ class AgentFiles:
     previous: SharedFile = ""
     rack: str = ""
     copies_at: str = ""
+    wants_figures: bool = False
+    replay: ReplayOrder | None = None
 
 
 class RankHello(TypedDict):
@@ -261,7 +266,8 @@ class AgentConnection:
         progress, copy, previous = files
         node, rack, place = (str(answer.get(key, "")) for key in ("node", "rack", "copies_at"))
         inodes = (_inode(progress), _inode(copy))
-        self._on_files(AgentFiles(progress, copy, node, inodes, previous, rack, place))
+        replays = (bool(answer.get("figures")), ReplayOrder.from_answer(answer.get("replay")))
+        self._on_files(AgentFiles(progress, copy, node, inodes, previous, rack, place, *replays))
         _close_files(progress, copy)
         self._passed = []
         self._tried.set()
@@ -390,6 +396,18 @@ class SideThread(threading.Thread):
         """Notify the agent of a snapshot's state. For any thread."""
         if self._connection is not None:
             self._connection.notify("snapshot", step, text, state=state, **data)
+
+    @property
+    def wants_figures(self) -> bool:
+        """Whether the agent has asked for the figures of steps that go wrong."""
+        files = self._files
+        return files is not None and files.wants_figures
+
+    def notify_figures(self, step: int, **data: Any) -> None:
+        """Send the agent the figures around a step. For any thread."""
+        if self._connection is not None:
+            self._connection.notify("figures", step, **data)
+            self.wake.set()
 
     def stop(self, farewell: cells.Farewell, seconds: float) -> None:
         """End the thread after its last events and writes; wait for it while they progress."""

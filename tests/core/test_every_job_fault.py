@@ -4,8 +4,10 @@ from collections.abc import Callable
 
 import pytest
 from core_cluster import Cluster, small_fleet
+from replayed_job import ReplayedJob
 
 from outrider.catalogue import FAULTS
+from outrider.config.policy import Policy
 
 
 def train(cluster: Cluster, losses: list[float], first: int = 0, **data: object) -> None:
@@ -138,7 +140,15 @@ SEQUENCES: dict[str, Callable[[Cluster], None]] = {
 
 
 def test_covers_every_class() -> None:
-    assert set(SEQUENCES) == {name for name in FAULTS if name.startswith(("job.", "monitor."))}
+    of_jobs = {name for name in FAULTS if name.startswith(("job.", "monitor."))}
+    assert {*SEQUENCES, "job.bad_batch"} == of_jobs
+
+
+def test_a_bad_batch_is_confirmed_live_after_its_replay() -> None:
+    job = ReplayedJob(Policy(mode="act", verdict_by_replay=True), can_skip=False)
+    job.spoil(by_gpu=False)
+    job.train(60)
+    assert job.cluster.confirmed()[-1] == "job.bad_batch"
 
 
 @pytest.mark.parametrize("fault", SEQUENCES)

@@ -24,6 +24,8 @@ class FakeAgent:
         self.hellos: list[dict[str, Any]] = []
         self.events: list[dict[str, Any]] = []
         self.refusal = ""
+        #: Further keys of the answer to a rank.
+        self.answer: dict[str, Any] = {}
         self.room_bytes = 1 << 60
         self._files: dict[tuple[int, int, int], tuple[Path, Path, int]] = {}
         self._stop = threading.Event()
@@ -122,7 +124,8 @@ class FakeAgent:
             self._files[key] = (progress, copy, line["copy_bytes"])
         self.hellos.append(line)
         progress, copy, _ = self._files[key]
-        _send(caller, {"ok": True, "node": "n1", "progress": str(progress), "copy": str(copy)})
+        files = {"progress": str(progress), "copy": str(copy)}
+        _send(caller, {"ok": True, "node": "n1", **files, **self.answer})
 
 
 def _send(caller: socket.socket, answer: dict[str, Any]) -> None:

@@ -399,6 +399,7 @@ export const zhFaults = {
   "job.hang": "作业在各阶段都没有进展。",
   "job.loss_nan": "损失或梯度为 NaN 或无穷。",
   "job.loss_spike": "损失远高于自身历史。",
+  "job.bad_batch": "重放时同一步再次使损失异常：原因在数据或程序。",
   "job.loss_stagnant": "损失完全不变。",
   "job.oom": "一个 rank 内存不足。",
   "job.planned_stop": "作业被调度器或所有者停止。",

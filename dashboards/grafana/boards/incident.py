@@ -23,6 +23,7 @@ from dashboards.grafana.panels import (
 _EVENTS: Final = f'outrider_incidents_total{{{SITE},fault=~"$fault"}}'
 _ACTIONS: Final = f"outrider_actions_total{{{SITE}}}"
 _REFUSALS: Final = f"outrider_refusals_total{{{SITE}}}"
+_VERDICTS: Final = f"outrider_replay_verdicts_total{{{SITE}}}"
 _SCOPE: Final = f'{SITE},fault=~"$fault",node=~"$node|",job=~"$job|"'
 _STEP: Final = "$__rate_interval"
 _TIMELINE: Final = (
@@ -44,6 +45,13 @@ _TIMELINE: Final = (
         {"{{reason}}": f"sum by (reason) ({event_increase(_REFUSALS, _STEP)})"},
         points=True,
     ),
+)
+_REPLAYS: Final = Chart(
+    "Verdicts by replay",
+    "What steps with a NaN or a lasting spike showed when they ran again: hardware (`gpu.sdc`) or "
+    "data (`job.bad_batch`), and whether that is sure.",
+    {"{{cause}}, sure: {{sure}}": f"sum by (cause, sure) ({event_increase(_VERDICTS, _STEP)})"},
+    points=True,
 )
 _EVIDENCE: Final = (
     Chart(
@@ -152,6 +160,7 @@ def board() -> Board:
         state_timeline("Open incidents", about, legend, subjects, {"1": ("open", RED)}), 24, 8
     )
     dashboard.charts(8, 8, *_TIMELINE)
+    dashboard.charts(24, 6, _REPLAYS)
     dashboard.row("Signals and votes")
     dashboard.charts(8, 9, *_EVIDENCE)
     dashboard.row("In the last day")

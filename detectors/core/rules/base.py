@@ -77,6 +77,12 @@ class Events:
     def rank_is_slow(self, node: str, index: int | None, text: str, now: float) -> None:
         """Handle a rank that holds up its job. `index`: its GPU; None if ranks take turns."""
 
+    def loss_is_spoiled(
+        self, state: JobState, fault: str, response: str | None, now: float
+    ) -> str | None:
+        """Return a response in place of that of a NaN or a lasting spike; the first one counts."""
+        return None
+
     # --- stalls ---
 
     def job_stalled(self, job: str, now: float, text: str) -> None:

@@ -2,7 +2,8 @@
 
 A loss may be NaN, missing or far too high, stay the same, stop falling, or stay above its best.
 
-A loss never moves a node: it does not say whether data, program or a GPU spoiled it.
+A loss never takes a node out: only a replay (`replays.py`) says whether data, program or a GPU
+spoiled it.
 """
 
 import math
@@ -135,6 +136,7 @@ class LossRule:
         self.suspicions = context.suspicions
         self.thresholds = context.suspicions.thresholds
         self.policy = context.policy
+        self.rules = context.rules
         self._series: dict[str, _Series] = {}
         #: job -> first spoiled step -> attempts in which it was the first.
         self._spoiled: dict[str, dict[int, set[int]]] = {}
@@ -609,6 +611,8 @@ class LossRule:
         subject = Subject(job=state.name)
         if rank is not None and 0 <= rank < state.size:
             subject = self.cluster.rank_subject(state, rank)
+        if fault in ("job.loss_nan", "job.loss_spike") and response != "watch":
+            response = self.rules.loss_is_spoiled(state, fault, response, now) or response
         piece = confirmation(now, "step", subject, text)
         if (series := self._series.get(state.name)) is not None:
             series.suspected.add(fault)

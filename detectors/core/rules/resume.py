@@ -148,6 +148,8 @@ class ResumeRule:
                     key=Subject(job=state.name),
                     incarnation="",
                 )
+            case "gone_back":  # for a replay; the later snapshots were set aside
+                history.committed = {at: one for at, one in history.committed.items() if at <= step}
             case "restored":
                 self._restored(state, history, step, payload.contents, now)
             case "mismatch" if self.cluster.job_of(signal, payload, now) is not None:

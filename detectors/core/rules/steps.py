@@ -85,6 +85,8 @@ class StepRules(Rule):
         """
         for key, old in list(self.suspicions.by_key.items()):
             attempt = old.details.attempt
+            if old.details.awaits_verdict:
+                continue  # `ReplayRule` retracts it
             if (
                 attempt is not None
                 and old.subject.job == state.name

@@ -1,0 +1,153 @@
+"""Compare the ranks' figures of steps that went wrong with those of their replay.
+
+Another result shows a fault of the hardware only where the job is seen to be deterministic: all
+figures that the fault cannot have touched must be the same to the bit.
+"""
+
+import math
+from collections.abc import Collection, Iterator, Mapping
+from dataclasses import dataclass
+from typing import Final, Literal, NamedTuple
+
+#: Share of the larger value by which two losses, or two gradient norms, differ clearly. A rank
+#: reports a loss that is a tenth too high, and a norm that is five times as high.
+LOSS_SHARE: Final = 0.05
+NORM_SHARE: Final = 0.5
+
+
+class StepFigures(NamedTuple):
+    """What one rank had in one step. None or empty: not reported."""
+
+    loss: float | None
+    norm: float | None
+    samples: str = ""
+
+
+#: Rank -> step -> its figures.
+Figures = Mapping[int, Mapping[int, StepFigures]]
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Comparison:
+    """The result of a replay.
+
+    Attributes:
+        result: `same`: the steps went wrong again; `other`: they did not.
+        step: the first one with another result; else the first that went wrong.
+        doubt: why the job is not seen to be deterministic; empty: it is.
+        repeated: number of sound figures that are the same to the bit.
+        ranks: those whose own loss had another result, where all others' was the same.
+    """
+
+    result: Literal["same", "other"]
+    step: int
+    doubt: str
+    repeated: int
+    ranks: tuple[int, ...] = ()
+
+
+class _Pair(NamedTuple):
+    """One figure in both runs."""
+
+    step: int
+    rank: int
+    is_loss: bool
+    before: float
+    after: float
+
+    @property
+    def is_finite(self) -> bool:
+        return math.isfinite(self.before) and math.isfinite(self.after)
+
+    @property
+    def share(self) -> float:
+        """Return the difference as a share of the larger value; 0 if neither is finite."""
+        if not self.is_finite:
+            return math.inf if math.isfinite(self.before) or math.isfinite(self.after) else 0.0
+        return abs(self.before - self.after) / (max(abs(self.before), abs(self.after)) or 1.0)
+
+    @property
+    def differs(self) -> bool:
+        return self.share > (LOSS_SHARE if self.is_loss else NORM_SHARE)
+
+    @property
+    def has_healed(self) -> bool:
+        return self.differs and math.isfinite(self.after) and not self.before < self.after
+
+
+def compare(
+    before: Figures, after: Figures, *, onset: int, first_ranks: Collection[int], size: int
+) -> Comparison | None:
+    """Return the result of a replay; None: it has no figures of the step that went wrong.
+
+    Args:
+        before, after: of the first run, and of the replay.
+        onset, first_ranks: the first step that went wrong, and the ranks that reported it.
+        size: number of ranks in the job.
+    """
+    pairs = list(_pairs(before, after))
+    wrong = [one for one in pairs if one.step == onset and one.rank in first_ranks]
+    if not wrong:
+        return None
+    changed = [one for one in pairs if one.differs and one.step >= onset]
+    step = min((one.step for one in changed), default=None)
+    changed = [one for one in changed if one.step == step]
+    # The norm of that step has the fault of any rank in it; a loss comes before the reduction.
+    sound = [
+        one
+        for one in pairs
+        if step is None or one.step < step or (one.step == step and one.is_loss and not one.differs)
+        if one.is_finite or one.share
+    ]
+    doubt = _other_samples(before, after) or _doubt(sound, changed)
+    repeated = sum(not one.share for one in sound)
+    if step is not None and not doubt and all(one.has_healed for one in changed):
+        ranks = tuple(one.rank for one in changed if one.is_loss)
+        # A stage of a pipeline that has no loss spoils that of the last stage.
+        have_loss = sum(step in steps and bool(steps[step].loss) for steps in after.values())
+        is_own = have_loss == size and any(one.step == step for one in sound)
+        return Comparison(
+            result="other", step=step, doubt="", repeated=repeated, ranks=ranks if is_own else ()
+        )
+    if step is not None:
+        doubt = doubt or f"step {step} was worse in the replay"
+    is_finite = all(math.isfinite(one.after) for one in wrong)
+    has_healed = is_finite and any(one.has_healed for one in wrong)
+    return Comparison(
+        result="other" if has_healed else "same", step=onset, doubt=doubt, repeated=repeated
+    )
+
+
+def _pairs(before: Figures, after: Figures) -> Iterator[_Pair]:
+    for rank in sorted(before.keys() & after.keys()):
+        for step in sorted(before[rank].keys() & after[rank].keys()):
+            one = before[rank][step]
+            other = after[rank][step]
+            # Ranks that have no loss often report 0, which says nothing.
+            if one.loss and other.loss:
+                yield _Pair(step, rank, True, one.loss, other.loss)
+            if one.norm and other.norm:
+                yield _Pair(step, rank, False, one.norm, other.norm)
+
+
+def _doubt(sound: list[_Pair], changed: list[_Pair]) -> str:
+    """Return why these figures do not show that the changed ones are computed reproducibly."""
+    if others := [one.share for one in sound if one.share]:
+        largest = max(others)
+        size = f", by up to {largest:.1e} of their value" if math.isfinite(largest) else ""
+        count = f"{len(others)} of {len(sound)}"
+        return f"the job is not deterministic: {count} sound figures differ{size}"
+    if not sound:
+        return "no sound figure shows whether the job is deterministic"
+    if changed and not any(one.is_loss for one in changed) and all(one.is_loss for one in sound):
+        return "no sound gradient norm shows whether the backward pass is deterministic"
+    return ""
+
+
+def _other_samples(before: Figures, after: Figures) -> str:
+    for rank in sorted(before.keys() & after.keys()):
+        for step in sorted(before[rank].keys() & after[rank].keys()):
+            samples = {before[rank][step].samples, after[rank][step].samples}
+            if len(samples - {""}) > 1:
+                return f"the job is not deterministic: rank {rank} had other samples in step {step}"
+    return ""

@@ -1,0 +1,71 @@
+"""What a job's folder keeps after a replay: the later snapshots, and the skipped steps."""
+
+import json
+import shutil
+from pathlib import Path
+from typing import Final
+
+from outrider.formats import refusal
+from outrider.snapshots import files
+from outrider.snapshots.errors import LaterReleaseError, SnapshotError
+from outrider.snapshots.fence import DAMAGE_ERRORS
+from outrider.snapshots.layout import RANK_STATES, step_folders
+
+#: Folder with the snapshots that the last replay went back behind.
+SET_ASIDE: Final = "set-aside"
+#: File with the steps that the job skips.
+SKIPPED_STEPS: Final = "SKIPPED_STEPS.json"
+FORMAT: Final = 1
+
+
+def set_aside(folder: Path, after: int) -> list[int]:
+    """Move the snapshots of later steps out of the way, and return their steps.
+
+    They would be restored at the next start, and take the places of the new ones. Those that an
+    earlier call has set aside are removed.
+
+    Raises:
+        OSError: the job's folder cannot be written.
+    """
+    later = [(step, path) for step, path in step_folders(folder) if step > after]
+    if not later:
+        return []
+    target = folder / SET_ASIDE
+    shutil.rmtree(target, ignore_errors=True)
+    (target / RANK_STATES).mkdir(parents=True, exist_ok=True)
+    for _, path in later:
+        path.rename(target / path.name)
+    for step, path in step_folders(folder / RANK_STATES):
+        if step > after:
+            path.rename(target / RANK_STATES / path.name)
+    return [step for step, _ in later]
+
+
+def read_skipped(folder: Path) -> list[tuple[int, int]]:
+    """Return the first and the last step of each run of steps that the job skips.
+
+    Raises:
+        SnapshotError: the file cannot be read, is damaged, or is of a later release.
+    """
+    path = folder / SKIPPED_STEPS
+    try:
+        table = json.loads(path.read_bytes())
+        if reason := refusal(table["format"], FORMAT):
+            raise LaterReleaseError(f"{path}: {reason}")
+        steps = [(int(first), int(last)) for first, last in table["steps"]]
+        if not all(0 <= first <= last < 1 << 62 for first, last in steps):
+            raise ValueError
+    except FileNotFoundError:
+        return []
+    except OSError as error:
+        raise SnapshotError(f"{path}: cannot be read: {error.strerror}") from None
+    except DAMAGE_ERRORS:
+        raise SnapshotError(f"{path}: not a list of skipped steps") from None
+    return steps
+
+
+def write_skipped_steps(folder: Path, steps: list[tuple[int, int]]) -> None:
+    """Write what `read_skipped` returns. Raises OSError."""
+    folder.mkdir(parents=True, exist_ok=True)
+    text = json.dumps({"format": FORMAT, "steps": steps}) + "\n"
+    files.replace(folder / SKIPPED_STEPS, text.encode())
