@@ -2,6 +2,7 @@
 
 A campaign writes files into a folder that all ranks read before each step: `last-step` has the
 number of the job's last step, `rank-R` one `ScriptFault` for rank R, which takes it once.
+`spoiled-step` has one `SpoiledStep`, which holds for every attempt.
 """
 
 import time
@@ -12,6 +13,8 @@ import msgspec
 
 #: File with the number of the job's last step.
 LAST_STEP: Final = "last-step"
+#: File with the `SpoiledStep`.
+SPOILED_STEP: Final = "spoiled-step"
 #: File among the records with one `StartedRank` a line.
 STARTS: Final = "starts.jsonl"
 #: The starts of each submission are numbered from a multiple of this.
@@ -44,6 +47,20 @@ class ScriptFault(msgspec.Struct, frozen=True, kw_only=True):
     steps: int = 1
 
 
+class SpoiledStep(msgspec.Struct, frozen=True, kw_only=True):
+    """A step in which one rank computes wrong scores, each time that it runs.
+
+    Attributes:
+        factor: of the scores, as text; it may be `nan` or `inf`.
+        node: only there, as a faulty GPU does; empty: on any node, as with a bad batch.
+    """
+
+    step: int
+    rank: int
+    factor: str
+    node: str = ""
+
+
 def _wait_in_loader(seconds: float) -> None:
     """Wait for a batch of a real `DataLoader`, without a draw from the job's generators."""
     import torch
@@ -60,6 +77,7 @@ class ScriptControl:
     def __init__(self, folder: str, rank: int, attempt: int, steps: int) -> None:
         self._last_step = Path(folder) / LAST_STEP if folder else None
         self._fault_file = Path(folder) / f"rank-{rank}" if folder else None
+        self._spoiled_file = Path(folder) / SPOILED_STEP if folder else None
         self._attempt = attempt
         self._steps = steps
         self._slow: ScriptFault | None = None
@@ -90,6 +108,13 @@ class ScriptControl:
             self._slow_left = fault.steps
         return fault
 
+    def spoiled(self, step: int) -> SpoiledStep | None:
+        """Return the order to spoil this step, for whichever rank it is."""
+        if self._spoiled_file is None or not self._spoiled_file.exists():
+            return None
+        spoiled = msgspec.json.decode(self._spoiled_file.read_bytes(), type=SpoiledStep)
+        return spoiled if spoiled.step == step else None
+
     def during_step(self) -> None:
         """Wait within a step of a slow rank."""
         if self._slow is not None and self._slow_left:
@@ -100,6 +125,11 @@ class ScriptControl:
 def order(folder: Path, rank: int, fault: ScriptFault) -> None:
     """Order a fault of one rank."""
     _write(folder / f"rank-{rank}", msgspec.json.encode(fault))
+
+
+def spoil(folder: Path, spoiled: SpoiledStep) -> None:
+    """Spoil a step that no rank has reached yet, in place of the one before."""
+    _write(folder / SPOILED_STEP, msgspec.json.encode(spoiled))
 
 
 def end_after(folder: Path, step: int) -> None:

@@ -16,6 +16,7 @@ Environment: `RANK WORLD_SIZE MASTER_ADDR MASTER_PORT OUTRIDER_*` as usual, and
 | `DRILL_READ` | when loss and norm are read (`before`; see `drills.job.options`) |
 | `DRILL_SUBMISSION` | how often the job was submitted before; if set, each start is recorded |
 | `DRILL_CONTROL` | folder with orders of a campaign (`drills.job.control`; default: none) |
+| `DRILL_SKIP` | steps that are skipped, with commas, besides those that a replay found bad |
 | `DRILL_PG_TIMEOUT` | time-out of collectives, seconds (120) |
 
 A resumed run repeats the losses exactly because the layout is fixed: one thread, the slot is the
@@ -48,7 +49,14 @@ from torch import nn
 
 import outrider
 from drills.job import devices, parallel
-from drills.job.control import STARTS, STARTS_IN_SUBMISSION, ScriptControl, ScriptFault, StartedRank
+from drills.job.control import (
+    STARTS,
+    STARTS_IN_SUBMISSION,
+    ScriptControl,
+    ScriptFault,
+    SpoiledStep,
+    StartedRank,
+)
 from drills.job.options import READS
 
 #: Name of the backend that binds gloo to an address.
@@ -71,6 +79,10 @@ BATCH: Final = 8
 LEARNING_RATE: Final = 3e-3
 WARM_UP_STEPS: Final = 20
 CLIP: Final = 1.0
+#: In a spoiled step, a gradient with a larger norm moves the weights by this distance: clipping and
+#: Adam would let the job recover at once, and a lasting spike needs damage.
+_EXPLODED_NORM: Final = 1000.0
+_DAMAGE: Final = 300.0
 
 
 def join_process_group(env: Mapping[str, str], timeout_seconds: float) -> None:
@@ -429,7 +441,7 @@ def _record_start(env: Mapping[str, str]) -> None:
     started = StartedRank(
         attempt=_earlier_starts(env) + int(env["OUTRIDER_ATTEMPT"]),
         rank=int(env["RANK"]),
-        node=Path(env["OUTRIDER_AGENT"]).parent.name,
+        node=_node(env),
         pid=os.getpid(),
         fence=int(env["OUTRIDER_FENCE"]),
         t=time.monotonic(),
@@ -454,6 +466,7 @@ def _train(
     pace = float(env.get("DRILL_PACE", "0"))
     read = env.get("DRILL_READ", "before")
     reads_itself = read != "never" and (read != "one-rank" or run.place.rank == 0)
+    skipped = {int(one) for one in env.get("DRILL_SKIP", "").split(",") if one}
     job.module.train()
     while not control.has_ended(run.next_step):
         begin = time.monotonic()
@@ -461,17 +474,24 @@ def _train(
         ids, inputs, targets = batches.read()
         loaded = time.monotonic()
         with run.step() as step:
+            if step.is_skipped or step.number in skipped:
+                records.event("skipped", number=step.number)
+                continue
             record = functools.partial(records.step, step.number, samples=ids, begin=begin)
-            step.report(tokens=inputs.numel(), data_s=loaded - begin)
+            step.report(tokens=inputs.numel(), data_s=loaded - begin, samples=ids)
             optimizer.zero_grad(set_to_none=True)
             control.during_step()
             if fault is not None and fault.kind in ("nan", "error"):
                 _spoil(fault, job.module)
-            loss = job.compute_gradients(inputs, targets)
+            spoiled = control.spoiled(step.number)
+            with _wrong_scores(spoiled, job.module, env):
+                loss = job.compute_gradients(inputs, targets)
             norm = parallel.clip(job.module, CLIP)
             if read == "before":
                 step.report(loss=loss.item(), grad_norm=norm.item())
             optimizer.step()
+            if spoiled is not None and _EXPLODED_NORM < norm.item() < math.inf:
+                _damage(job.module)
             scheduler.step()
             if read == "after":
                 step.report(loss=loss.item(), grad_norm=norm.item())
@@ -492,6 +512,29 @@ def _spoil(fault: ScriptFault, module: torch.nn.Module) -> None:
         raise RuntimeError("an error in the training script, ordered by the campaign")
     with torch.no_grad():
         next(module.parameters()).fill_(math.nan)
+
+
+def _wrong_scores(
+    spoiled: SpoiledStep | None, module: torch.nn.Module, env: Mapping[str, str]
+) -> contextlib.AbstractContextManager[object]:
+    """Return a context in which this rank's scores are wrong, if the step is spoiled here."""
+    if spoiled is None or spoiled.rank != int(env["RANK"]) or spoiled.node not in ("", _node(env)):
+        return contextlib.nullcontext()
+    head = next(one for name, one in module.named_modules() if name.endswith("head"))
+    hook: contextlib.AbstractContextManager[object] = head.register_forward_hook(
+        lambda _module, _inputs, scores: scores * float(spoiled.factor)
+    )
+    return hook
+
+
+def _damage(module: torch.nn.Module) -> None:
+    with torch.no_grad():
+        for parameter in module.parameters():
+            parameter.sub_(parameter.grad, alpha=_DAMAGE)
+
+
+def _node(env: Mapping[str, str]) -> str:
+    return Path(env["OUTRIDER_AGENT"]).parent.name
 
 
 def _seed_generators(seed: int) -> None:

@@ -1,6 +1,7 @@
 """The campaign: drawing of faults, summary, comparison and picture; and a short one for real."""
 
 import contextlib
+import functools
 import json
 import os
 import signal
@@ -11,7 +12,8 @@ from pathlib import Path
 
 import pytest
 
-from drills.drill.campaign.command import draw
+from drills.cluster.network import Loopback
+from drills.drill.campaign.command import choose_kinds, draw
 from drills.drill.campaign.kinds import KINDS, FaultKind
 from drills.drill.campaign.monitoring import find_program
 from drills.drill.campaign.results import (
@@ -26,7 +28,9 @@ from drills.drill.campaign.results import (
 )
 from drills.drill.campaign.site import NODES
 from drills.job.control import ScriptControl, ScriptFault, end_after, order
+from drills.job.options import JobOptions
 from outrider.catalogue import FAULTS
+from outrider.errors import InputError
 
 
 def test_draws_every_kind_before_one_comes_again() -> None:
@@ -35,6 +39,16 @@ def test_draws_every_kind_before_one_comes_again() -> None:
     assert len(drawn) == 100 and len(names) >= 25
     assert set(drawn[: len(names)]) == set(names)
     assert drawn == draw(100, 7, names) != draw(100, 8, names)
+
+
+def test_kinds_that_need_replays_are_played_only_by_name() -> None:
+    chosen = functools.partial(choose_kinds, network=Loopback(), disk=False, job=JobOptions())
+    assert not any(KINDS[name].needs_replays for name in chosen(()))
+    assert chosen(("corrupted-step,bad-batch",)) == ["corrupted-step", "bad-batch"]
+    with pytest.raises(InputError, match="nan-loss a site without"):
+        chosen(("bad-batch,nan-loss",))
+    with pytest.raises(InputError, match="own scheduler"):
+        chosen(("bad-batch",), slurm=True)
 
 
 def test_kinds_expect_known_faults() -> None:

@@ -41,6 +41,7 @@ from drills.drill.campaign.results import (
     summarize,
 )
 from drills.drill.campaign.site import HANG_SECONDS, NODES, SLURM_NODES, CampaignSite
+from drills.drill.campaign.verdicts import skipped_steps
 from drills.drill.processes import JOB_UP_SECONDS, OUTRIDER, DrillError, end, start, until
 from drills.drill.site import HARD_LIMIT_SECONDS, WORLD
 from drills.drill.slurm import missing_program
@@ -59,8 +60,6 @@ GAP_SECONDS: Final = (0.5, 2.0)
 CALM_SECONDS: Final = 1.5
 #: A busy machine may take this many times as long as a kind's limit.
 LENIENCY: Final = 3.0
-#: Finished steps that may run again after one fault.
-LOST_STEPS_MAX: Final = 1
 #: States of an incident that is not confirmed.
 DOUBTED: Final = ("suspected", "refuted")
 
@@ -154,7 +153,7 @@ class Campaign:
         restarts = len(cluster.attempts_after(before))
         self._attempt = cluster.attempt
         lost_steps = cluster.lost_steps(before)
-        if lost_steps > LOST_STEPS_MAX:
+        if kind.lost_steps_max is not None and lost_steps > kind.lost_steps_max:
             failures.append(f"{lost_steps} finished steps ran again")
         if restarts > kind.restarts[1]:
             failures.append(f"{restarts} restarts, at most {kind.restarts[1]} were to come")
@@ -300,11 +299,12 @@ def choose_kinds(
     job: JobOptions,
     *,
     in_pods: bool = False,
+    slurm: bool = False,
 ) -> list[str]:
     """Return the kinds to draw from.
 
     Args:
-        names: those that were asked for; none: all that are possible here.
+        names: those that were asked for; none: all that are possible here without replays.
         disk: whether the snapshots have a file system of their own.
 
     Raises:
@@ -320,10 +320,15 @@ def choose_kinds(
             raise InputError(f"{name} needs {missing}", key="--fault")
         if in_pods and name in NOT_IN_PODS:
             raise InputError(f"{name} needs {NOT_IN_PODS[name]}: not in pods", key="--fault")
+        if KINDS[name].needs_replays and (in_pods or slurm):
+            raise InputError(f"{name} needs the drill's own scheduler", key="--fault")
+        if KINDS[name].needs_replays and "nan-loss" in wanted:
+            raise InputError(f"{name} needs replays, and nan-loss a site without", key="--fault")
     return wanted or [
         name
         for name, kind in KINDS.items()
-        if not _missing(kind, network, disk, job) and not (in_pods and name in NOT_IN_PODS)
+        if not (kind.needs_replays or _missing(kind, network, disk, job))
+        and not (in_pods and name in NOT_IN_PODS)
     ]
 
 
@@ -331,6 +336,8 @@ def _missing(kind: FaultKind, network: Namespaces | Loopback, disk: bool, job: J
     """Return what this machine or job lacks for a kind; empty: nothing."""
     if kind.needs_early_loss and job.read != "before":
         return "a script that reports its loss before the optimizer (--read before)"
+    if kind.needs_replays and job.parallel not in ("ddp", "fsdp2", "hsdp"):
+        return "a loss of its own on each rank (--parallel ddp, fsdp2 or hsdp)"
     if kind.needs_links and network.kind == "loopback":
         return "network namespaces"
     if kind.needs_disk and not disk:
@@ -374,8 +381,9 @@ async def run_campaign(
     disk = mount_disk(site.snapshots(), folder / "snapshots.ext4")
     try:
         kinds = choose_kinds(
-            settings.kinds, network, disk is not None, settings.job, in_pods=in_pods
+            settings.kinds, network, disk is not None, settings.job, in_pods=in_pods, slurm=slurm
         )
+        site.replays = any(KINDS[name].needs_replays for name in kinds)
         plan = _Plan(
             settings.count,
             settings.seed,
@@ -385,7 +393,8 @@ async def run_campaign(
             in_pods,
         )
         _check_plan(folder / "plan.json", plan, settings.resume)
-        if left_out := [name for name in KINDS if name not in kinds and not settings.kinds]:
+        usual = [name for name, kind in KINDS.items() if not kind.needs_replays]
+        if left_out := [name for name in usual if name not in kinds and not settings.kinds]:
             log(f"not possible on this machine or with this job: {', '.join(left_out)}")
         outcomes = await _play(site, disk, plan, log)
         calm = await _run_calm(site, plan, log)
@@ -456,6 +465,7 @@ async def _run_calm(site: CampaignSite, plan: _Plan, log: Callable[[str], None])
             "DRILL_OUT": str(folder),
             "DRILL_ADDRESS": "127.0.0.1",
             "DRILL_SAVE_EVERY": "0",
+            "DRILL_SKIP": ",".join(map(str, skipped_steps(site.records()))),
             "OUTRIDER_SNAPSHOTS": "",
             "OUTRIDER_AGENT": str(folder / "no-agent"),
         }

@@ -14,6 +14,7 @@ from typing import Final, Literal
 
 from drills.cluster.disk import Disk
 from drills.drill.campaign.cluster import CampaignCluster
+from drills.drill.campaign.verdicts import spoil_step
 from drills.drill.processes import JOB_UP_SECONDS, DrillError, until
 from drills.drill.site import WITNESSES, WORLD
 from drills.job.control import ScriptFault, order
@@ -39,6 +40,9 @@ class FaultKind:
         needs_links: each node must have a link of its own.
         needs_disk: the snapshots must be on a file system of their own.
         needs_early_loss: the script must report its loss before the optimizer's step.
+        needs_replays: the site's policy must allow a verdict by replay.
+        lost_steps_max: finished steps that may run again; None: all of a spike, however long it
+            seemed to heal.
         by_transport_error: the ranks' errors confirm it; with NCCL only the hard limit does.
         needs: a server that must be installed.
     """
@@ -54,6 +58,8 @@ class FaultKind:
     needs_links: bool = False
     needs_disk: bool = False
     needs_early_loss: bool = False
+    needs_replays: bool = False
+    lost_steps_max: int | None = 1
     by_transport_error: bool = False
     needs: str = ""
 
@@ -72,6 +78,8 @@ def _kind(
     needs_links: bool = False,
     needs_disk: bool = False,
     needs_early_loss: bool = False,
+    needs_replays: bool = False,
+    lost_steps_max: int | None = 1,
     by_transport_error: bool = False,
     needs: str = "",
 ) -> Callable[[Injection], Injection]:
@@ -92,6 +100,8 @@ def _kind(
             needs_disk=needs_disk,
             by_transport_error=by_transport_error,
             needs_early_loss=needs_early_loss,
+            needs_replays=needs_replays,
+            lost_steps_max=lost_steps_max,
             needs=needs,
         )
         return inject
@@ -206,6 +216,69 @@ async def loader_stalled(c: CampaignCluster, chance: random.Random) -> float:
 async def slow_rank(c: CampaignCluster, chance: random.Random) -> float:
     fault = ScriptFault(kind="slow", attempt=c.attempt, seconds=2 * c.pace_seconds, steps=20)
     return await _script(c, chance, fault)
+
+
+# --- a spoiled loss, and its verdict by replay ---
+
+_NOT_FINITE: Final = ("nan", "inf")
+_FAR_TOO_HIGH: Final = ("1e4", "1e6")
+
+
+@_kind(
+    "gpu",
+    "a GPU computes NaN or infinity in one step",
+    faults=("gpu.sdc",),
+    also=("job.loss_nan",),
+    restarts=(1, 1),
+    needs_early_loss=True,
+    needs_replays=True,
+)
+async def corrupted_step(c: CampaignCluster, chance: random.Random) -> float:
+    return await spoil_step(c, _rank(chance), chance.choice(_NOT_FINITE), by_gpu=True)
+
+
+@_kind(
+    "gpu",
+    "a GPU computes far too large numbers in one step, and the loss stays high",
+    faults=("gpu.sdc",),
+    also=("job.loss_spike",),
+    restarts=(1, 1),
+    limit_seconds=60.0,
+    needs_early_loss=True,
+    needs_replays=True,
+    lost_steps_max=None,
+)
+async def corrupted_spike(c: CampaignCluster, chance: random.Random) -> float:
+    return await spoil_step(c, _rank(chance), chance.choice(_FAR_TOO_HIGH), by_gpu=True)
+
+
+@_kind(
+    "script",
+    "one rank's batch gives NaN or infinity on any node",
+    faults=("job.bad_batch",),
+    also=("job.loss_nan",),
+    restarts=(2, 2),
+    needs_early_loss=True,
+    needs_replays=True,
+    lost_steps_max=2,
+)
+async def bad_batch(c: CampaignCluster, chance: random.Random) -> float:
+    return await spoil_step(c, _rank(chance), chance.choice(_NOT_FINITE), by_gpu=False)
+
+
+@_kind(
+    "script",
+    "one rank's batch gives far too large numbers on any node, and the loss stays high",
+    faults=("job.bad_batch",),
+    also=("job.loss_spike",),
+    restarts=(2, 2),
+    limit_seconds=60.0,
+    needs_early_loss=True,
+    needs_replays=True,
+    lost_steps_max=None,
+)
+async def bad_batch_spike(c: CampaignCluster, chance: random.Random) -> float:
+    return await spoil_step(c, _rank(chance), chance.choice(_FAR_TOO_HIGH), by_gpu=False)
 
 
 # --- nodes ---

@@ -25,6 +25,8 @@ class CampaignSite(Site):
     nodes: tuple[str, ...] = NODES
     hung_after_seconds: float = HANG_SECONDS
     slurm: bool = False
+    #: Whether a spoiled loss gets a verdict by replay.
+    replays: bool = False
 
     def _port_names(self) -> list[str]:
         return [*super()._port_names(), "prometheus", "alertmanager", "pager"]
@@ -146,6 +148,7 @@ rack_actions_per_hour = 0
 switch_actions_per_hour = 0
 lemon_count = 0
 brake_nodes = 100
+verdict_by_replay = {str(self.replays).lower()}
 
 [policy.jobs.{JOB}]
 hang_seconds = {self.hung_after_seconds}
