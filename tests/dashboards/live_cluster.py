@@ -131,9 +131,10 @@ class Live:
     incidents_at_end: tuple[dict[str, Any], ...]
     site: LiveSite
 
-    def ask(self, path: str) -> Any:
+    def ask(self, path: str, witness: str | None = None) -> Any:
         """Return a witness's answer; of a stream, its first message."""
-        place = f"{self.site.network.hub_address()}:{self.site.ports[f'http-{WITNESSES[0]}']}"
+        name = witness or WITNESSES[0]
+        place = f"{self.site.network.hub_address()}:{self.site.ports[f'http-{name}']}"
         token = self.site.secret("viewer").read_text().strip()
         request = urllib.request.Request(
             f"http://{place}{path}", headers={"Authorization": f"Bearer {token}"}

@@ -9,6 +9,7 @@ import shutil
 import subprocess
 import time
 from collections.abc import Iterator
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -83,27 +84,20 @@ def test_fault_is_confirmed_and_job_continues(run: Live) -> None:
     assert "link.errors" in {fault for fault, _ in found}
 
 
-@pytest.mark.parametrize("one", ALL, ids=lambda one: f"{one.board}: {one.panel}: {ALL.index(one)}")
-def test_every_expression_returns_data(run: Live, one: Expression) -> None:
-    """Instant queries are evaluated at every second of the run."""
-    found = bool(run.over_the_run(one.filled))
-    is_absent = one.panel in NOT_IN_THIS_RUN or any(name in one.expr for name in NOT_REPORTED)
-    assert one.panel in BY_CHANCE or found != is_absent, one.filled
-
-
 def test_console_status_report_and_grafana_show_the_same_figures(run: Live) -> None:
     """The site goes on, so they are read until nothing changes between the readings."""
 
     def panel(title: str) -> float:
-        (expr,) = (one.filled for one in ALL if one.panel == title)
+        (expr,) = (run.at(one.expr) for one in ALL if one.panel == title)
         return float(run.prometheus.ask(expr)[0]["value"][1])
 
     def figures() -> dict[str, tuple[float, ...]]:
-        status, report = run.ask("/v1/status"), run.ask("/v1/report")
-        (job,) = run.ask("/console/api/jobs")
-        console = run.ask("/console/api/stream")
+        ask = partial(run.ask, witness=run.ask("/v1/status")["leader"])
+        status, report, console = ask("/v1/status"), ask("/v1/report"), ask("/console/api/stream")
+        (job,) = (one for one in ask("/console/api/jobs") if one["job"] == "drill")
+        (share,) = (one for one in report["jobs"] if one["name"] == "drill")
         letters, training = console["states"], console["status"]["training"]
-        goodputs = (job["goodput"], status["jobs"]["drill"]["goodput"], report["total"]["goodput"])
+        goodputs = (job["goodput"], status["jobs"]["drill"]["goodput"], share["goodput"])
         return {
             "goodput": (panel("Goodput (ETTR)"), *goodputs),
             "lost": (panel("Nodes lost"), letters.count("l")),
@@ -123,6 +117,14 @@ def test_console_status_report_and_grafana_show_the_same_figures(run: Live) -> N
     evidence = run.ask("/v1/report/node?name=n2")
     assert evidence["gpus"][1]["values"]["serial"] == "1650000001"
     assert {"xid", "ecc", "row_remap"} <= {one["kind"] for one in evidence["entries"]}
+
+
+@pytest.mark.parametrize("one", ALL, ids=lambda one: f"{one.board}: {one.panel}: {ALL.index(one)}")
+def test_every_expression_returns_data(run: Live, one: Expression) -> None:
+    """Instant queries are evaluated at every second of the run."""
+    found = bool(run.over_the_run(one.filled))
+    is_absent = one.panel in NOT_IN_THIS_RUN or any(name in one.expr for name in NOT_REPORTED)
+    assert one.panel in BY_CHANCE or found != is_absent, one.filled
 
 
 @pytest.mark.parametrize("one", CHOICES, ids=lambda one: f"{one.board}: {one.name}")

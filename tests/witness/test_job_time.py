@@ -110,6 +110,7 @@ async def test_a_new_run_under_an_old_name_repeats_nothing(site, code):
     site.train(0, 9)
     site.end(code)
     site.wait(600)
+    assert site.goodput() == 1.0
     site.start(1, "b")
     site.train(0, 4)
     assert (await site.seconds(), site.goodput()) == ({"train": 150}, 1.0)

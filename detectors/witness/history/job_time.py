@@ -55,6 +55,7 @@ class Account(msgspec.Struct, kw_only=True):
         until: up to when its time is divided; `seen`: when it was last known to hold its GPUs.
         launch, attempt, step: of the newest step; -1: there was none. `best`: the highest step.
         is_restarted: a later attempt has begun since.
+        is_released: the job holds no GPUs; `is_finished`: it has ended well.
         spell: the newest, which may still grow.
         trained, counted: GPU-seconds of training, and of every use but `unknown`.
     """
@@ -71,6 +72,7 @@ class Account(msgspec.Struct, kw_only=True):
     intervals: list[float] = []
     is_restarted: bool = False
     is_released: bool = False
+    is_finished: bool = False
     spell: Spell | None = None
     trained: float = 0.0
     counted: float = 0.0
@@ -147,7 +149,8 @@ class JobTime:
             has_finished = job in jobs and jobs[job].finished
             if has_finished or wall - account.seen > RELEASE_SECONDS:
                 self._release(account)
-            if has_finished or wall - account.seen > FORGET_SECONDS:
+                account.is_finished |= has_finished
+            if wall - account.seen > FORGET_SECONDS:
                 del self.accounts[job]
         released = [job for job, account in self.accounts.items() if account.is_released]
         for job in released[:-RELEASED_MAX]:
@@ -162,7 +165,7 @@ class JobTime:
 
     def _account(self, job: str, now: JobNow, wall: float) -> Account:
         account = self.accounts.get(job)
-        if account is None:
+        if account is None or account.is_finished:
             account = self.accounts[job] = Account(
                 job=job,
                 began=wall,
