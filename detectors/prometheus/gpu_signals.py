@@ -50,12 +50,16 @@ class Gpu:
 class GpuSignals:
     """Follows the GPUs that one exporter reports of a node.
 
+    Args:
+        expected: number of its GPUs by the site's fleet; 0: unknown.
+
     Attributes:
         old_xids: GPUs and the codes that they showed from their first sample on.
     """
 
-    def __init__(self, node: str) -> None:
+    def __init__(self, node: str, expected: int) -> None:
         self.node = node
+        self._expected = expected
         self.gpus: dict[str, Gpu] = {}
         self.old_xids: list[tuple[GpuLabels, int]] = []
         #: Those that were last there together, and the scrapes in a row with fewer.
@@ -64,6 +68,11 @@ class GpuSignals:
         self._reported: int | None = None
         #: GPU -> its first scrape.
         self._first_t: dict[Gpu, float] = {}
+
+    @property
+    def is_unsettled(self) -> bool:
+        """Whether GPUs are absent, but not yet for long enough to be reported."""
+        return bool(self._short) and self._reported is None
 
     def read(self, boots: list[float]) -> Iterator[Reading]:
         """Yield the signals of the present piece. `boots`: when the node's boots were seen."""
@@ -193,7 +202,7 @@ class GpuSignals:
                 yield Reading(signal, text, track.channel, lasts=value < gpu.widest)
 
     def _count(self, gpus: list[Gpu]) -> Iterator[Reading]:
-        """Yield the number of GPUs when it falls below what the node has had, and when it is back.
+        """Yield the number of GPUs when it falls below what the node has, and when it is back.
 
         Only scrapes with some GPU count: a silent exporter says nothing about them.
         """
@@ -203,32 +212,31 @@ class GpuSignals:
                 scrapes.setdefault(t, []).append(gpu)
         for t in sorted(scrapes):
             there = scrapes[t]
-            expected = len(self._complete)
-            text = f"the exporter has series of {len(there)} GPUs (before: {expected})"
-            data: SignalData = {"expected": expected}
+            expected = max(len(self._complete), self._expected)
+            text = f"the exporter has series of {len(there)} of {expected} GPUs"
+            count = Signal(
+                t=t,
+                kind="gpu_count",
+                value=len(there),
+                node=self.node,
+                data={"expected": expected},
+                source=SOURCE,
+            )
             if len(there) >= expected:
                 self._complete = there
                 self._short = []
                 if self._reported is not None:
                     self._reported = None
-                    signal = Signal(
-                        t=t,
-                        kind="gpu_count",
-                        value=len(there),
-                        node=self.node,
-                        data=data,
-                        source=SOURCE,
-                    )
-                    yield Reading(signal, text, (self, "count"))
+                    yield Reading(count, text, (self, "count"))
                 continue
             self._short = [*self._short[: MISSING_SCRAPES - 1], t]
             is_sure = len(self._short) >= MISSING_SCRAPES and t - self._short[0] >= MISSING_SECONDS
             if is_sure and (self._reported is None or len(there) < self._reported):
                 self._reported = len(there)
-                lost = [gpu for gpu in self._complete if gpu not in there]
-                data["lost"] = [str(gpu.labels.uuid) for gpu in lost]
-                signal = self._signal(lost[0], t, "gpu_count", data, len(there))
-                yield Reading(signal, text, (self, "count"), lasts=True)
+                if lost := [gpu for gpu in self._complete if gpu not in there]:
+                    data = count.data | {"lost": [str(gpu.labels.uuid) for gpu in lost]}
+                    count = self._signal(lost[0], t, "gpu_count", data, len(there))
+                yield Reading(count, text, (self, "count"), lasts=True)
 
 
 def _largest(track: Track | None) -> float:

@@ -42,9 +42,9 @@ class NodeNames:
     def __init__(self, fleet: Iterable[Node] = ()) -> None:
         self._names = HostNames()
         self._by_address: dict[str, str] = {}
-        self._fleet: set[str] = set()
+        self.fleet: dict[str, Node] = {}
         for node in fleet:
-            self._fleet.add(node.node)
+            self.fleet[node.node] = node
             self._names.add(node.node)
             if node.address and not _is_loopback(node.address):
                 self._by_address[node.address] = node.node
@@ -68,7 +68,7 @@ class NodeNames:
             target.host,
         )
         names = [self._names.find(name) or name for name in said if name]
-        known = (name for name in names if name in self._fleet)
+        known = (name for name in names if name in self.fleet)
         name = next(known, names[0] if names else address or "unknown")
         self._names.add(name)
         return name

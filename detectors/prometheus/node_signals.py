@@ -22,6 +22,7 @@ from detectors.prometheus.measures import (
     counter_name,
 )
 from detectors.prometheus.tracks import Reading, Track, last_before, series_text
+from outrider.fleet import Node
 from outrider.parsers.dcgm import GpuLabels, gpu_labels
 from outrider.signals import Signal, SignalData
 
@@ -44,10 +45,12 @@ class NodeSignals:
     """Follows the series of one node.
 
     Attributes:
+        site: what the site's fleet says of it; None: nothing.
         samples: number of samples that were taken in.
     """
 
     node: str
+    site: Node | None = None
     samples: int = 0
     _tracks: dict[Channel, Track] = field(default_factory=dict)
     _exporters: dict[str, GpuSignals] = field(default_factory=dict)
@@ -66,6 +69,13 @@ class NodeSignals:
     def measures(self) -> set[str]:
         """The measures that the node has series of."""
         return {channel.measure for channel in self._tracks}
+
+    @property
+    def is_unsettled(self) -> bool:
+        """Whether more samples may give a signal even if they are like the last ones."""
+        newest = max((track.read_t for track in self._tracks.values()), default=0.0)
+        is_starting = newest - last_before(self._boots, newest) < LINKS_UP_SECONDS + BOOT_SECONDS
+        return is_starting or any(one.is_unsettled for one in self._exporters.values())
 
     def old_xids(self) -> list[tuple[GpuLabels, int]]:
         """Return the GPUs that showed an Xid from their first sample on: its age is unknown."""
@@ -117,7 +127,8 @@ class NodeSignals:
         track = self._tracks[channel] = Track(channel, series_text(labels))
         if channel.form in OF_GPUS:
             exporter, name = channel.device
-            gpus = self._exporters.setdefault(exporter, GpuSignals(self.node)).gpus
+            expected = self.site.gpus if self.site else 0
+            gpus = self._exporters.setdefault(exporter, GpuSignals(self.node, expected)).gpus
             gpus.setdefault(name, Gpu(gpu_labels(labels))).tracks.append(track)
 
     def _signal(
@@ -136,11 +147,15 @@ class NodeSignals:
     # --- ports ---
 
     def _links(self, device: tuple[str, ...], tracks: dict[str, Track]) -> Iterator[Reading]:
-        """Yield each change of a port's state or rate. One that was never up has no cable."""
+        """Yield each change of a port's state or rate.
+
+        One that was never up has no cable, unless the fleet says that it has.
+        """
         state = tracks.get("state") or tracks.get("up") or tracks.get("carrier")
         if state is None:
             return
-        port = self._ports.setdefault(device, _Port())
+        is_cabled = self.site is not None and device[0] in self.site.nics and device[1] == "1"
+        port = self._ports.setdefault(device, _Port(was_up=is_cabled))
         speed = tracks.get("rate_bytes")
         rates = dict(speed.points) if speed else {}
         ups = [_is_up(state.channel.measure, value) for _, value in state.points]

@@ -52,6 +52,7 @@ class _Node:
     signals: NodeSignals
     targets: set[Target] = field(default_factory=set)
     lasting: dict[object, Signal] = field(default_factory=dict)
+    is_unsettled: bool = False
 
 
 class PrometheusWatch:
@@ -83,7 +84,7 @@ class PrometheusWatch:
         self._clock = clock
         self._with_agent = with_agent
         self._observe = observe
-        self._nodes: dict[str, _Node] = {}
+        self._nodes = {one.node: _Node(NodeSignals(one.node, one)) for one in fleet.nodes}
         #: The last number of each screen for each target; None before the first reading.
         self._numbers: dict[str, dict[Target, float]] | None = None
         #: Nodes that a screen has marked, and those that were never read.
@@ -148,8 +149,9 @@ class PrometheusWatch:
         watched = self._watched()
         if not watched & self._seen:
             return error or "it has no recent series of these nodes"
-        if len(watched) <= SMALL_FLEET:
-            self._marked |= dict.fromkeys(sorted(watched & self._seen - self._unread.keys()))
+        for name in sorted(watched & self._seen - self._unread.keys()):
+            if len(watched) <= SMALL_FLEET or self._nodes[name].is_unsettled:
+                self._marked[name] = None
         # Nodes without news may wait for a later reading, if the first one of each takes long.
         deadline = self._clock.monotonic() + store.section.interval_seconds / 2
         for name in [*self._marked, *self._unread]:
@@ -194,8 +196,7 @@ class PrometheusWatch:
                 elif screen.name != CONDITION:
                     machines.add(name)
                 if name in self._fleet:
-                    node = self._nodes.setdefault(name, _Node(NodeSignals(name)))
-                    node.targets.add(target)
+                    self._nodes[name].targets.add(target)
                     if screen.is_marked(value, last.get(target), after_gap=False):
                         marked[name] = None
             # A number that ends is news too: a clock is no longer low, an Xid is gone.
@@ -220,6 +221,7 @@ class PrometheusWatch:
             else:
                 node.lasting.pop(reading.level, None)
             self._observe(replace(reading.signal, t=now))
+        node.is_unsettled = node.signals.is_unsettled
 
     # --- status ---
 

@@ -57,8 +57,9 @@ class Watched:
 
 
 @asynccontextmanager
-async def watching(url: str, t: float, *nodes: str) -> AsyncIterator[Watched]:
-    fleet = Fleet(nodes=tuple(Node(node=name, gpus=4) for name in nodes), witnesses=("w1",))
+async def watching(url: str, t: float, *nodes: str | Node) -> AsyncIterator[Watched]:
+    known = (Node(node=one, gpus=4) if isinstance(one, str) else one for one in nodes)
+    fleet = Fleet(nodes=tuple(known), witnesses=("w1",))
     site = Watched(ManualClock(t), Replay(fleet, Policy(mode="act")))
     section = PrometheusSection(url=url)
     site.watch = PrometheusWatch(section, fleet, 0.85, site.clock, site.with_agent, site.observe)
@@ -84,6 +85,9 @@ def as_a_large_fleet(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyP
         ("failed remap", 3),
         ("hot for 20 minutes", 6),
         ("slow clock", 7),
+        ("corrected errors", 6),
+        ("NVLink recoveries", 5),
+        ("slow port", 3),
         ("port down", 4),
         ("port flaps", 7),
         ("symbol errors", 5),
@@ -98,6 +102,16 @@ async def test_a_fault_is_one_incident(
     async with watching(store_url, fault.t - 100, fault.node, "gpu-0016", "gpu-0017") as site:
         await site.read(readings)
     assert site.confirmed() in [[(fault.node, one)] for one in fault.faults]
+
+
+async def test_parts_of_the_fleet_that_are_gone_from_the_start_are_found(
+    past_site: Site, store_url: str
+) -> None:
+    lost = past_site.planted[2]
+    cabled = Node(node="gpu-0020", nics={"mlx5_1": "leaf-1"})
+    async with watching(store_url, lost.t + HOUR, lost.node, cabled) as site:
+        await site.read(3)
+    assert sorted(site.confirmed()) == [(lost.node, "gpu.missing"), ("gpu-0020", "nic.down")]
 
 
 async def test_a_node_without_series_is_unknown_and_never_lost(

@@ -30,10 +30,11 @@ HOUR: Final = 3600
 #: Samples are read from so long before a marked hour to so long after it, seconds.
 MARGIN_SECONDS: Final = 600
 #: Hours in the first query of a screen, and in any. A query that took less than `QUICK_SECONDS` is
-#: followed by one twice as long, so that none keeps the store busy for much longer.
-FIRST_HOURS: Final = 6
+#: followed by one twice as long, so that none keeps the store busy for much longer. Shorter ones cost
+#: the store more in all: each looks up all series, and decodes the chunks at its ends again.
+FIRST_HOURS: Final = 24
 HOURS_MAX: Final = 120
-QUICK_SECONDS: Final = 2.0
+QUICK_SECONDS: Final = 5.0
 #: One query for samples covers so many minutes at most.
 SAMPLES_MINUTES_MAX: Final = 200
 #: After so many of the smallest pieces in a row have failed, the rest is not tried.
@@ -151,21 +152,22 @@ class StoreHistory:
 
     async def _screen_all(self) -> None:
         if self._survey.has_uname:
-            ask = partial(self._ask_hours, Screen("names", uname_query(self._store, HOUR)))
-            async for _, answer in self._pieces("names", ask, self._hours, HOUR, 24, HOURS_MAX):
+            async for _, answer in self._screened(Screen("names", uname_query(self._store, HOUR))):
                 for series in answer:
                     self._names.learn(series.metric)
         ratio = self._context.reading_limits.gpu_slow_ratio
         chosen = screens(self._survey.metrics, self._store.section.labels, HOUR, ratio)
         for number, screen in enumerate(chosen):
             last: dict[Target, tuple[int, float]] = {}
-            ask = partial(self._ask_hours, screen)
-            pieces = self._pieces(screen.name, ask, self._hours, HOUR, FIRST_HOURS, HOURS_MAX)
-            async for until, answer in pieces:
+            async for until, answer in self._screened(screen):
                 for series in answer:
                     self._mark(screen, series, last)
                 done = number + (until - self._hours.start) / len(self._hours)
                 self._on_progress("searching", done / len(chosen))
+
+    def _screened(self, screen: Screen) -> AsyncIterator[tuple[int, list[Series]]]:
+        ask = partial(self._ask_hours, screen)
+        return self._pieces(screen.name, ask, self._hours, HOUR, FIRST_HOURS, HOURS_MAX)
 
     async def _ask_hours(self, screen: Screen, first: int, stop: int) -> list[Series]:
         step = screen.step_seconds or HOUR
@@ -201,7 +203,7 @@ class StoreHistory:
         total = sum(len(marks.hours) for marks in judged.values())
         done = 0
         for node, marks in sorted(judged.items()):
-            signals = NodeSignals(node)
+            signals = NodeSignals(node, self._names.fleet.get(node))
             found = NodeHistory(node, self._context, self._codes)
             ask = partial(self._ask_minutes, marks)
             for minutes in self._minutes(marks.hours):
