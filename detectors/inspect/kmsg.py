@@ -12,6 +12,7 @@ from detectors.core.rules.nic_events import is_refused_rightly
 from detectors.core.rules.port_links import BOOT_SECONDS
 from detectors.inspect.context import Context
 from detectors.inspect.findings import EvidenceLine, Finding, finding, part_finding
+from detectors.inspect.nvlink_echoes import without_echoes
 from detectors.inspect.replayed import CodeKey, Recording, code_key
 from detectors.inspect.sources import Source
 from detectors.inspect.unread import LineSample
@@ -152,11 +153,13 @@ def analyze(sources: Sequence[Source], context: Context) -> list[Finding]:
                 _keep_warnings(block.decode("utf-8", "replace"), number, source)
     # The site's name of a single machine takes precedence over the name in its log.
     alone = context.node if len(machines) == 1 and not named_by_others else None
-    return [
+    found = [
         one
         for name, machine in machines.items()
         for one in _analyze_machine(alone or name, machine, context)
     ]
+    signals = (pair for machine in machines.values() for pair in machine.signals)
+    return without_echoes(found, {line: one for one, line in signals if one.kind == "xid"})
 
 
 def _service_report(line: str, context: Context) -> Signal | None:

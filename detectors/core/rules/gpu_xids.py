@@ -64,7 +64,7 @@ _KILLING: Final = frozenset({94, 95})
 KILLED_MAX: Final = 1_000
 #: NVLink 5 errors. Nonfatal ones take no channel away: where channels were taken away, it was
 #: fatal.
-_NVLINK5: Final = range(144, 151)
+NVLINK5_XIDS: Final = range(144, 151)
 #: When a link fails, the other GPUs of its NVLink domain lose packets within this time, and report
 #: that without a link of their own.
 ECHO_SECONDS: Final = 30.0
@@ -296,7 +296,7 @@ class GpuXidRule(Rule):
 
     def _nvlink_domain(self, node: str, reading: Reading) -> str | None:
         """Return the rack in which a fatal error of NVLink 5 spreads; if unknown, the job."""
-        if reading.code.code not in _NVLINK5 or reading.response != "restart":
+        if reading.code.code not in NVLINK5_XIDS or reading.response != "restart":
             return None
         jobs = (f"job {state.name}" for state in self.cluster.jobs_on(node))
         return self.cluster.node[node].rack or next(jobs, None)
@@ -520,7 +520,7 @@ class GpuXidRule(Rule):
         """Open a case for an error that a 45 names, and whose own line did not come."""
         case = self._open(gpu.node, now)
         reading = read_code(Signal(t=now, kind="xid", value=code), self.codes)
-        least: Response = "restart" if code in _NVLINK5 else "page"
+        least: Response = "restart" if code in NVLINK5_XIDS else "page"
         response = max((reading.response, least), key=RESPONSES.index)
         note = "Xid 45 names it as its cause; its own line is missing"
         reading = replace(reading, role="root", response=response, decisive=False, note=note)
