@@ -192,6 +192,11 @@ class Recording:
         for entry in map(self.context.messages.named, names):
             if entry is not None and change.explanation.startswith(entry.meaning):
                 return with_message(judged, entry)
+        # Reports that a rule judges in their context may have advice of their own, too.
+        for _, line in behind:
+            known = self.context.messages.find("service", line.text)
+            if known is not None and known.message.is_state and known.message.fault == judged.fault:
+                return with_message(judged, known.message)
         return judged
 
     def _pieces(self, change: IncidentChange) -> list[Evidence]:

@@ -58,6 +58,8 @@ def print_harmless(findings: list[Finding]) -> None:
     for one in findings[:_LINES_SHOWN]:
         click.echo(f"{one.explanation} ({one.fault})".translate(_CONTROL))
         _print_evidence(one)
+        if one.data.advice:
+            _print_next_steps(one)
 
 
 def _print_finding(one: Finding) -> None:
@@ -105,9 +107,10 @@ def _advice(one: Finding) -> str | None:
     known = FAULTS[one.fault]
     if one.repair not in _GENERAL_REPAIRS and not one.headline:
         return None
+    is_to_find = one.repair == "investigate" and one.culprit == known.culprit
     if one.next_steps and one.next_steps != known.first_commands:
         step = one.next_steps[0]
-    elif one.repair == known.repair and known.advice:
+    elif known.advice and (one.repair == known.repair or is_to_find):
         step = known.advice[0]
     else:
         return None

@@ -320,6 +320,10 @@ _PROCESS: Final[Gates] = (
             r"(?:malloc\(\)|free\(\)|double free|corrupted size|corrupted double-linked)",
         ),
     ),
+    *(
+        gate(text, rule("segfault", text))
+        for text in ("(): invalid pointer", "double free or corruption", "*** stack smashing")
+    ),
     # The kernel's messages without the kernel's prefix, as a collector or a user copied them.
     gate(
         "Killed process",

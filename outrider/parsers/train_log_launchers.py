@@ -127,6 +127,17 @@ _LIGHTNING: Final[Gates] = (
     ),
 )
 
+_COMPOSER: Final[Gates] = (
+    gate(
+        "crashed with exit code",
+        rule(
+            "elastic_exit",
+            "Rank ",
+            r"Rank (?P<rank>\d{1,7}) crashed with exit code (?P<exitcode>-?\d{1,3})",
+        ),
+    ),
+)
+
 _KUBERNETES: Final[Gates] = (
     gate(
         "[DiskPressure]",
@@ -200,5 +211,5 @@ _START: Final[Gates] = (
 )
 
 LAUNCHER_GATES: Final[Gates] = (
-    _RAY + _JAX + _SLURM + _MPI + _DEEPSPEED + _LIGHTNING + _KUBERNETES + _START
+    _RAY + _JAX + _SLURM + _MPI + _DEEPSPEED + _LIGHTNING + _COMPOSER + _KUBERNETES + _START
 )

@@ -192,3 +192,41 @@ def test_state_of_a_machine_has_its_own_advice_and_ends_no_job() -> None:
     (alone,) = ask(state)[1]
     assert (alone["response"], alone["data"]["message"]) == ("page", "tool_port_down")
     assert [one["response"] for one in ask(state + steps(1, 5))[1]] == ["watch"]
+
+
+@pytest.mark.parametrize("month", ["Nov", "11月", "1月", "déc."])
+def test_report_of_a_service_has_its_node_and_its_own_advice(month: str) -> None:
+    said = "query of NVSwitch driver failed with error: Nothing to do [NV_WARN_NOTHING_TO_DO]"
+    (found,) = ask(f"{month} 15 14:15:47 n7 nv-fabricmanager[41]: {said}\n")[1]
+    assert found["subject"] == {"node": "n7"} and found["culprit"] == "none"
+    assert found["data"]["message"] == "fabric_manager_without_switch"
+
+
+@pytest.mark.parametrize(
+    ("line", "fault"),
+    [
+        ("ERROR:composer.cli.launcher:Rank 2 crashed with exit code -6", "job.rank_exit"),
+        ("munmap_chunk(): invalid pointer", "job.app_error"),
+    ],
+)
+def test_aborted_rank_is_a_finding(line: str, fault: str) -> None:
+    assert [one["fault"] for one in ask(f"{steps(1, 5)}{line}\n")[1]] == [fault]
+
+
+@pytest.mark.parametrize(
+    ("link", "later", "nodes"),
+    [
+        ("-1", "07:00:02", {"n7"}),
+        ("-1", "07:05:00", {"n1", "n2", "n7"}),
+        ("03", "07:00:02", {"n1", "n2", "n7"}),
+    ],
+)
+def test_echoes_of_one_nvlink_in_the_logs_of_a_rack(link: str, later: str, nodes: set[str]) -> None:
+    line = (
+        "Mar 12 {} {} kernel: [{}.0] NVRM: Xid (PCI:0008:01:00): {} Fatal   XC0 i0 Link {} ({})\n"
+    )
+    words = "0x00000003" + " 0x00000000" * 5
+    text = line.format("07:00:00", "n7", 900, "149, NETIR_LINK_DOWN", "09", words)
+    for number in (1, 2):
+        text += line.format(later, f"n{number}", 5000 * number, "145, RLW_RXPIPE", link, words)
+    assert {one["subject"]["node"] for one in ask(text)[1]} == nodes

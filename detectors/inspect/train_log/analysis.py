@@ -588,6 +588,7 @@ def _teardown_only(trouble: list[LogRecord], context: Context) -> Finding | None
             "abort",
         )
     ]
+    fatal = fatal or [one for one in trouble if one.what in _EXITS and exit_code(one) in (-6, 134)]
     if not fatal:
         return None
     first = fatal[0]

@@ -465,6 +465,7 @@ def _lost_node(
             response="page",
             repair="investigate",
             decisive=False,
+            next_steps=("Find out why that node or pod ended; if it runs, check the firewall.",),
         )
     why = "The scheduler took the node for dead and ended the job." + cascade
     return finding("node.lost", subject, why, evidence=evidence)
@@ -664,6 +665,10 @@ def _exit(
     if code in (-4, 132):
         why = "A rank met an instruction that this CPU does not have (SIGILL)." + cascade
         steps = ("Build the program's extensions on this kind of CPU, and clear their cache.",)
+        return finding("job.app_error", subject, why, evidence=evidence, next_steps=steps)
+    if code in (-8, 136):
+        why = "A rank divided by zero in native code (SIGFPE)." + cascade
+        steps = ("Find the library with PYTHONFAULTHANDLER=1, and update it: often it is cuBLAS.",)
         return finding("job.app_error", subject, why, evidence=evidence, next_steps=steps)
     if code in CRASHES:
         why = f"A rank crashed (exit {code})." + cascade
