@@ -26,7 +26,7 @@ T = TypeVar("T")
 
 #: Decoded, an answer takes about ten times its size.
 ANSWER_BYTES_MAX: Final = 24 << 20
-#: Longer parameters are sent with POST: proxies limit the length of an address.
+#: Longer queries are sent with POST: proxies limit the length of an address.
 GET_CHARS_MAX: Final = 4000
 #: Pauses before a request is sent again to a store that is busy or away, seconds.
 PAUSES_SECONDS: Final = (1.0, 2.0, 4.0, 8.0, 16.0)
@@ -154,7 +154,7 @@ class Store:
                 connector=aiohttp.TCPConnector(ssl=self._tls, limit=1),
                 timeout=aiohttp.ClientTimeout(),
             )
-        is_short = len(urlencode(parameters)) <= GET_CHARS_MAX
+        is_short = "query" not in parameters or len(urlencode(parameters)) <= GET_CHARS_MAX
         async with self._session.request(
             "GET" if is_short else "POST",
             f"{self.name}/api/v1/{path}",

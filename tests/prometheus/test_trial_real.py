@@ -2,6 +2,7 @@
 
 import json
 import shutil
+import socket
 import ssl
 import threading
 import urllib.error
@@ -212,6 +213,14 @@ def test_what_could_not_be_read_is_named_and_is_no_success(
     assert (said or "21 nodes, because reading stopped") in line
 
 
+def test_a_store_that_never_answers_is_given_up(inspect, tmp_path: Path) -> None:
+    (tmp_path / "site.toml").write_text("[prometheus]\ntimeout_seconds = 1\n")
+    with socket.create_server(("127.0.0.1", 0)) as silent:
+        url = f"http://127.0.0.1:{silent.getsockname()[1]}"
+        result = inspect("--prometheus", url, "--config", tmp_path / "site.toml")
+    assert result == (2, "", f"outrider: {url}: no answer within 1 s\n")
+
+
 def test_bad_input_gets_one_line(inspect, past_site: Site, store_url: str) -> None:
     with gateway("", lambda _: (200, b"<html>Sign in</html>")) as closed:
         assert "does not answer as Prometheus" in inspect("--prometheus", closed)[2]
@@ -233,8 +242,9 @@ def test_bad_input_gets_one_line(inspect, past_site: Site, store_url: str) -> No
 
 
 def test_reads_the_agents_series_and_node_conditions_and_names_stay_text(
-    inspect, tmp_path: Path
+    inspect, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    monkeypatch.setattr("detectors.prometheus.client.GET_CHARS_MAX", 0)  # as with long queries
     start = 1_772_582_400
     times = np.arange(start, start + 6 * HOUR, 60)
     block = Block(times)

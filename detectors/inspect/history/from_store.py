@@ -30,8 +30,8 @@ HOUR: Final = 3600
 #: Samples are read from so long before a marked hour to so long after it, seconds.
 MARGIN_SECONDS: Final = 600
 #: Hours in the first query of a screen, and in any. A query that took less than `QUICK_SECONDS` is
-#: followed by one twice as long, so that none keeps the store busy for much longer. Shorter ones cost
-#: the store more in all: each looks up all series, and decodes the chunks at its ends again.
+#: followed by one twice as long, so that none keeps the store busy for much longer. Shorter ones
+#: cost more in all: each looks up all series, and decodes the chunks at its ends again.
 FIRST_HOURS: Final = 24
 HOURS_MAX: Final = 120
 QUICK_SECONDS: Final = 5.0
