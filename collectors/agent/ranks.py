@@ -588,10 +588,6 @@ class RankManager:
         trainer, side = slot.read_cells()
         if trainer is not None and trainer.step >= 0:
             slot.release_previous()
-            order = self._replay_orders.get(slot.rank.job)
-            is_past = order and order.replay and trainer.step > order.replay.last
-            if order and is_past and _follows(slot.rank, order):
-                del self._replay_orders[slot.rank.job]  # or the next restart would go back again
         for signal in reporter.update(trainer, side, now):
             self._emit(signal)
 

@@ -1,6 +1,7 @@
 """The site's order to run steps again or to skip them, as the ranks of a new attempt follow it.
 
 Agents pass the order on. A node may not have got it, so the ranks take the newest that any has.
+An agent keeps an order for good, so the job's folder says which one has been dealt with.
 """
 
 from collections.abc import Sequence
@@ -13,9 +14,10 @@ from outrider.sdk.settings import RankIdentity
 from outrider.snapshots.errors import SnapshotError
 from outrider.snapshots.going_back import (
     SET_ASIDE,
-    read_skipped,
+    ReplayRecord,
+    read_replays,
     set_aside,
-    write_skipped_steps,
+    write_replays,
 )
 
 #: Runs of skipped steps that are kept: the newest.
@@ -60,44 +62,52 @@ class Replays:
         world = identity.world
         if world > 1 and not has_process_group(world):
             return
-        stored = self._read_skipped() if identity.slot == 0 else []
-        fence, count = highest([own.fence if own else 0, len(stored)], world)
+        record = self._read() if identity.slot == 0 else ReplayRecord(0, [])
+        stored = record.skipped[-_SKIPS_MAX:]
+        fence, done, count = highest([own.fence if own else 0, record.fence, len(stored)], world)
         if count:
             steps = _from_some([step for one in stored for step in one], 2 * count, world)
             self.skipped = list(zip(steps[::2], steps[1::2], strict=True))
-        if fence:
+        if fence > done:
             numbers = list(own) if own and own.fence == fence else []
             *steps, skips = _from_some(numbers, len(ReplayOrder._fields), world)
             self.order = ReplayOrder._make([*steps, bool(skips)])
 
-    def _read_skipped(self) -> list[tuple[int, int]]:
+    def _read(self) -> ReplayRecord:
         try:
-            return read_skipped(self._folder)[-_SKIPS_MAX:]
+            return read_replays(self._folder)
         except SnapshotError as error:
-            warn_once("skipped steps", f"{error}: no step is skipped")
-            return []
+            warn_once("replays", f"{error}: no step is skipped")
+            return ReplayRecord(0, [])
 
     def begin(self, step: int) -> None:
         """Follow the order, now that all ranks have gone back to this step."""
         order = self.order
         assert order is not None
-        steps = (order.first, order.last)
-        if order.skips and steps not in self.skipped:
-            self.skipped = [*self.skipped, steps][-_SKIPS_MAX:]
+        if order.skips:
+            self.skipped = [*self.skipped, (order.first, order.last)][-_SKIPS_MAX:]
+        what = "skipped" if order.skips else "run again"
+        self._settle(f"by the site's order, steps {order.first} to {order.last} are {what}", step)
+
+    def decline(self) -> None:
+        """Note that the job cannot go back as it was ordered to."""
+        assert self.order is not None
+        self._settle(f"the job cannot go back to before step {self.order.first}: no replay", None)
+
+    def _settle(self, text: str, step: int | None) -> None:
+        assert self.order is not None
         if self._identity.slot != 0:
             return
-        what = "skipped" if order.skips else "run again"
-        info(f"by the site's order, steps {order.first} to {order.last} are {what}", always=True)
+        info(text, always=True)
         try:
-            if order.skips:
-                write_skipped_steps(self._folder, self.skipped)
-            if later := set_aside(self._folder, step):
+            if step is not None and (later := set_aside(self._folder, step)):
                 info(
                     f"the snapshots of steps {sorted(later)} are now in {self._folder / SET_ASIDE}",
                     always=True,
                 )
+            write_replays(self._folder, ReplayRecord(self.order.fence, self.skipped))
         except OSError as error:
-            warn_once("going back", f"a later start may resume from a spoiled snapshot: {error}")
+            warn_once("going back", f"a later start may resume from the wrong step: {error}")
 
 
 def _from_some(values: Sequence[int], count: int, world: int) -> list[int]:

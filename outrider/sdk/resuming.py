@@ -153,6 +153,8 @@ class Resumer:
                 self.replayed = None if order.skips else range(order.first, order.last + 1)
                 self.skipped = replays.skipped
                 return saved
+        if order is not None:
+            replays.decline()
         saved = finder.find(steps.stop - 1)
         if saved is not None or self._identity.attempt > 1:  # else this is a new run
             self.skipped = replays.skipped

@@ -3,7 +3,7 @@
 import json
 import shutil
 from pathlib import Path
-from typing import Final
+from typing import Final, NamedTuple
 
 from outrider.formats import refusal
 from outrider.snapshots import files
@@ -13,9 +13,21 @@ from outrider.snapshots.layout import RANK_STATES, step_folders
 
 #: Folder with the snapshots that the last replay went back behind.
 SET_ASIDE: Final = "set-aside"
-#: File with the steps that the job skips.
-SKIPPED_STEPS: Final = "SKIPPED_STEPS.json"
+#: File with the `ReplayRecord`.
+REPLAYS: Final = "REPLAYS.json"
 FORMAT: Final = 1
+
+
+class ReplayRecord(NamedTuple):
+    """What later starts of a job must know of its replays.
+
+    Attributes:
+        fence: of the last order that a start has dealt with.
+        skipped: first and last step of each run of steps that the job skips.
+    """
+
+    fence: int
+    skipped: list[tuple[int, int]]
 
 
 def set_aside(folder: Path, after: int) -> list[int]:
@@ -41,31 +53,32 @@ def set_aside(folder: Path, after: int) -> list[int]:
     return [step for step, _ in later]
 
 
-def read_skipped(folder: Path) -> list[tuple[int, int]]:
-    """Return the first and the last step of each run of steps that the job skips.
+def read_replays(folder: Path) -> ReplayRecord:
+    """Return what the job's replays have left.
 
     Raises:
         SnapshotError: the file cannot be read, is damaged, or is of a later release.
     """
-    path = folder / SKIPPED_STEPS
+    path = folder / REPLAYS
     try:
         table = json.loads(path.read_bytes())
         if reason := refusal(table["format"], FORMAT):
             raise LaterReleaseError(f"{path}: {reason}")
-        steps = [(int(first), int(last)) for first, last in table["steps"]]
-        if not all(0 <= first <= last < 1 << 62 for first, last in steps):
+        fence = int(table["fence"])
+        steps = [(int(first), int(last)) for first, last in table["skipped"]]
+        if not all(0 <= first <= last < 1 << 62 for first, last in [*steps, (0, fence)]):
             raise ValueError
     except FileNotFoundError:
-        return []
+        return ReplayRecord(0, [])
     except OSError as error:
         raise SnapshotError(f"{path}: cannot be read: {error.strerror}") from None
     except DAMAGE_ERRORS:
-        raise SnapshotError(f"{path}: not a list of skipped steps") from None
-    return steps
+        raise SnapshotError(f"{path}: not a record of replays") from None
+    return ReplayRecord(fence, steps)
 
 
-def write_skipped_steps(folder: Path, steps: list[tuple[int, int]]) -> None:
-    """Write what `read_skipped` returns. Raises OSError."""
+def write_replays(folder: Path, record: ReplayRecord) -> None:
+    """Write what `read_replays` returns. Raises OSError."""
     folder.mkdir(parents=True, exist_ok=True)
-    text = json.dumps({"format": FORMAT, "steps": steps}) + "\n"
-    files.replace(folder / SKIPPED_STEPS, text.encode())
+    text = json.dumps({"format": FORMAT, **record._asdict()}) + "\n"
+    files.replace(folder / REPLAYS, text.encode())

@@ -14,7 +14,7 @@ from outrider.sdk.odd_steps import OddSteps
 from outrider.sdk.settings import RankIdentity, RunOptions
 from outrider.snapshots.errors import SnapshotError
 from outrider.snapshots.fence import raise_fence
-from outrider.snapshots.going_back import SET_ASIDE, SKIPPED_STEPS, read_skipped
+from outrider.snapshots.going_back import REPLAYS, SET_ASIDE, read_replays
 from outrider.snapshots.layout import step_folders
 
 ORDER = {"fence": 2, "first": 20, "last": 23, "earliest": 0}
@@ -85,15 +85,26 @@ def test_a_replay_goes_back_once_and_sets_the_spoiled_snapshots_aside(
     assert not site.events_of("snapshot", state="mismatch")
 
 
+def test_an_order_is_followed_once_though_no_later_snapshot_was_made(
+    tmp_path: Path, site: FakeAgent
+) -> None:
+    train(tmp_path, site, 1, 33)
+    site.answer["replay"] = ORDER
+    for attempt in (2, 3):
+        assert train(tmp_path, site, attempt, 21)[0] == 15
+    until(lambda: site.events_of("snapshot", state="restored")[1:])
+    assert len(site.events_of("snapshot", state="gone_back")) == 1
+
+
 def test_skipped_steps_stay_skipped_without_the_order(tmp_path: Path, site: FakeAgent) -> None:
     train(tmp_path, site, 1, 33)
     site.answer["replay"] = ORDER | {"skips": True}
     assert train(tmp_path, site, 2, 21) == (15, [20, 21])
     del site.answer["replay"]
     assert train(tmp_path, site, 3, 25) == (15, [20, 21, 22, 23])
-    (tmp_path / "j" / SKIPPED_STEPS).write_text("[")
-    with pytest.raises(SnapshotError, match="not a list of skipped steps"):
-        read_skipped(tmp_path / "j")
+    (tmp_path / "j" / REPLAYS).write_text("[")
+    with pytest.raises(SnapshotError, match="not a record of replays"):
+        read_replays(tmp_path / "j")
     assert train(tmp_path, site, 4, 25)[1] == []
 
 
