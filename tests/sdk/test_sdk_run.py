@@ -719,19 +719,29 @@ def test_saves_every_few_seconds(job, agent, tmp_path):
 def test_saves_and_restores_a_state_sharded_over_two_ranks(job, tmp_path):
     spread = {"world": 2, "attempt": 1}
     losses = [
-        job(RankIdentity(slot=slot, rank=slot, **spread), shards=2).train(8) for slot in (0, 1)
+        job(RankIdentity(slot=slot, rank=slot, **spread), shards=2, seed=3 + slot).train(8)
+        for slot in (0, 1)
     ]
+    assert losses[0] != losses[1], "or one rank would write for both"
     for slot in (0, 1):
         assert newest_step(tmp_path / "snapshots", "j") is None, (
             "an incomplete snapshot must not count"
         )
-        one = job(rank(tmp_path, slot=slot, rank=slot, **spread), shards=2, save_every_steps=4)
+        one = job(
+            rank(tmp_path, slot=slot, rank=slot, **spread),
+            shards=2,
+            seed=3 + slot,
+            save_every_steps=4,
+        )
         one.train(5)
         until(lambda slot=slot: list(tmp_path.glob(f"snapshots/j/*/slot-0000{slot}.f0.json")))
     until(lambda: newest_step(tmp_path / "snapshots", "j") == 3)
     for slot in (0, 1):
         again = job(
-            rank(tmp_path, slot=slot, rank=slot, world=2, attempt=2), shards=2, restore=True
+            rank(tmp_path, slot=slot, rank=slot, world=2, attempt=2),
+            shards=2,
+            seed=3 + slot,
+            restore=True,
         )
         assert again.train(4) == losses[slot][4:]
 
