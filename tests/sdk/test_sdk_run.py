@@ -52,8 +52,10 @@ class Loader:
 class Job:
     """A small job: `train(n)` makes n steps."""
 
-    def __init__(self, identity, *, restore=False, seed=3, buffers=False, **options) -> None:
-        torch.manual_seed(0)
+    def __init__(
+        self, identity, *, restore=False, seed=3, buffers=False, weights=0, **options
+    ) -> None:
+        torch.manual_seed(weights)
         layers = [torch.nn.Linear(4, 8), torch.nn.Dropout(0.5), torch.nn.Linear(8, 1)]
         if buffers:
             layers.insert(1, torch.nn.BatchNorm1d(8))
@@ -719,7 +721,7 @@ def test_saves_every_few_seconds(job, agent, tmp_path):
 def test_saves_and_restores_a_state_sharded_over_two_ranks(job, tmp_path):
     spread = {"world": 2, "attempt": 1}
     losses = [
-        job(RankIdentity(slot=slot, rank=slot, **spread), shards=2, seed=3 + slot).train(8)
+        job(RankIdentity(slot=slot, rank=slot, **spread), shards=2, weights=slot).train(8)
         for slot in (0, 1)
     ]
     assert losses[0] != losses[1], "or one rank would write for both"
@@ -730,7 +732,7 @@ def test_saves_and_restores_a_state_sharded_over_two_ranks(job, tmp_path):
         one = job(
             rank(tmp_path, slot=slot, rank=slot, **spread),
             shards=2,
-            seed=3 + slot,
+            weights=slot,
             save_every_steps=4,
         )
         one.train(5)
@@ -740,7 +742,7 @@ def test_saves_and_restores_a_state_sharded_over_two_ranks(job, tmp_path):
         again = job(
             rank(tmp_path, slot=slot, rank=slot, world=2, attempt=2),
             shards=2,
-            seed=3 + slot,
+            weights=slot,
             restore=True,
         )
         assert again.train(4) == losses[slot][4:]
