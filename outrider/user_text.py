@@ -49,6 +49,8 @@ def read_text(path: Path, bytes_max: int = FILE_BYTES_MAX) -> str:
         raise InputError(f"cannot be read: {error.strerror}", file=str(path)) from None
     if len(content) > bytes_max:
         raise InputError(f"is larger than {bytes_max >> 20} MiB", file=str(path))
+    if content.startswith((b"\x1f\x8b", b"PK\x03\x04", b"\x28\xb5\x2f\xfd", b"\xfd7zXZ")):
+        raise InputError("is compressed: unpack it first", file=str(path))
     try:
         text = content.decode(encoding_of(bytes(content)) or "utf-8")
     except UnicodeDecodeError:

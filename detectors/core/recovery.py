@@ -202,8 +202,15 @@ class Spares:
         used = [
             name for name, by in self.claimed.items() if by == incident and name not in replaced
         ]
-        if used and node not in self.names:
+        if not used or used[0] == node:
+            return
+        if node not in self.names:
             self.refilled[node] = used[0]
+        elif node in self.claimed:  # it was a spare in use: its successor owes what it owed
+            self.claimed[used[0]] = self.claimed[node]
+            self.refilled = {
+                name: used[0] if spare == node else spare for name, spare in self.refilled.items()
+            }
 
     def give_back(self, node: str) -> None:
         """End the claim on a spare. An unused node that stood in for it leaves the pool."""
@@ -803,10 +810,10 @@ class Recovery:
             (one.id for one in reversed(incidents.values()) if node in one.nodes), ""
         )
         self.safety.unfit_spares.pop(node, None)
-        if not self.moving_to(node):
-            self.spares.give_back(node)
         if self.policy.refill_spares:
             self.spares.refill(node, incident)
+        if not self.moving_to(node):
+            self.spares.give_back(node)
         taken_out_by = [
             action.decision_id
             for action in self.actions.values()

@@ -281,6 +281,7 @@ def incidents(
         found = [client.get(f"/v1/incidents/{incident}")]
     else:
         found = client.get("/v1/incidents", state=state, limit=limit, since=begin, until=end)
+        _note_limit(len(found), limit, since or until)
     if as_json:
         for one in found:
             click.echo(json.dumps(one))
@@ -316,6 +317,7 @@ def audit(
     entries = _client(config).get(
         "/v1/audit", incident=incident, limit=limit, since=begin, until=end
     )
+    _note_limit(len(entries), limit, since or until)
     if as_json:
         for entry in entries:
             click.echo(json.dumps(entry))
@@ -325,6 +327,11 @@ def audit(
 
         print_audit(read_views(AuditView, entries))
     return 0
+
+
+def _note_limit(count: int, limit: int, period: str | None) -> None:
+    if period and count == limit:
+        click.echo(f"outrider: only the newest {limit} of the period: raise --limit", err=True)
 
 
 # --- decisions ---

@@ -253,7 +253,7 @@ def _detail_text(detail: ResultDetail) -> str:
 def print_audit(entries: Sequence[AuditView]) -> None:
     """Print audit entries as a table."""
     if not entries:
-        Terminal().print("nothing was done, refused or delivered yet")
+        Terminal().print("no entry: nothing was done, refused or delivered")
         return
     table = Table("when (UTC)", "who", "what", "incident", "about", "why", box=SIMPLE)
     for column in table.columns[:4]:

@@ -211,7 +211,7 @@ def test_pages_load_without_errors_and_are_accessible(operator: User, theme: str
 def test_first_page_says_whether_training_runs(operator: User, stage: ConsoleSite) -> None:
     operator.sees("Training runs on 128 GPUs. Running jobs: 1. No GPU of a job is idle.")
     stage.stand("llama", attempt=2)
-    operator.sees("128 GPUs are idle. Jobs that stand: 1. No job is running.")
+    operator.sees("128 GPUs are idle. Jobs that stand: 1. No running job is seen.")
     operator.find(".t-bad .s-standing")
     operator.screenshot("fleet-standing")
 

@@ -1,5 +1,6 @@
 """Jobs that share machines, spares and incidents: a refusal for one holds for that one only."""
 
+import random
 from typing import Any
 
 import pytest
@@ -7,6 +8,7 @@ from core_cluster import WITNESSES
 from test_safety import CouncilDriver
 
 from detectors.core.council import Council
+from detectors.core.recovery import Spares
 from outrider.config.policy import ScopeRule
 from outrider.fleet import Fleet, Job, Node
 from outrider.incidents import ActionResult, ResultDetail
@@ -110,6 +112,23 @@ def test_a_repaired_node_takes_the_place_of_its_spare(refills: bool) -> None:
     driver.vote_faulty("n2")
     spares = [item.to for action in driver.executed("restart") for item in action.replace]
     assert spares == ["n9", "n1" if refills else None]
+
+
+@pytest.mark.parametrize("seed", range(20))
+def test_the_pool_keeps_its_size_whichever_nodes_fail_and_come_back(seed: int) -> None:
+    chance = random.Random(seed)
+    spares, working, out = Spares(("s1", "s2", "s3")), ["a", "b"], []
+    for number in range(60):
+        free = [name for name in spares.names if name not in spares.claimed]
+        assert len(free) + len(out) == 3 and not {*free} & {*working}
+        if free and chance.random() < 0.5:
+            place = chance.randrange(2)
+            out.append((working[place], f"i{number}"))
+            working[place] = spares.claim(f"i{number}", free)
+        elif out:
+            node, incident = out.pop(chance.randrange(len(out)))
+            spares.refill(node, incident)
+            spares.give_back(node)
 
 
 def test_the_pool_does_not_grow_when_the_spare_is_released_too() -> None:

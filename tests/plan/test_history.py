@@ -1,5 +1,6 @@
 """`outrider plan --history`: spares from how many nodes were really out at once."""
 
+import gzip
 import json
 
 import pytest
@@ -40,6 +41,12 @@ def test_a_burst_needs_more_spares_than_its_rate_suggests(tmp_path, separator, e
     assert found["failures_per_1000_node_days"] == pytest.approx(1.2)
     assert planned(path, "--history-nodes", "100", "--spare-target", "0.9")["spares"] == 0
     assert planned(path, "--history-nodes", "100", "--gpus", "1600")["spares"] == 20
+
+
+def test_says_that_a_file_is_compressed(tmp_path):
+    (tmp_path / "h.gz").write_bytes(gzip.compress(table().encode()))
+    with pytest.raises(InputError, match="unpack it first"):
+        planned(tmp_path / "h.gz")
 
 
 def test_reads_a_report_from_its_first_record(tmp_path):

@@ -94,7 +94,7 @@ viewer_token_file = "team"
         done = await asyncio.to_thread(
             CliRunner().invoke, command, arguments, catch_exceptions=False
         )
-        return done.stdout
+        return done.output
 
 
 @pytest.fixture
@@ -164,6 +164,12 @@ async def test_a_period_cuts_spells_and_selects_incidents_and_audit(site):
         await site.run(commands.audit, "--since", "40h", "--until", "20h", "--json")
     ).splitlines()
     assert [json.loads(line)["what"] for line in lines] == ["release"]
+
+
+async def test_says_that_the_list_of_a_period_is_cut(site):
+    for command in (commands.incidents, commands.audit):
+        assert "raise --limit" in await site.run(command, "--since", "7d", "--limit", "2")
+        assert "raise --limit" not in await site.run(command, "--since", "7d")
 
 
 async def test_names_stay_text_in_the_terminal_and_the_page(site, tmp_path):

@@ -55,7 +55,7 @@ const Missing = () => html`<h1>${t("Not found")}</h1><p><a href="#/">${t("Fleet"
 function Header({ section, help }) {
   useTopics("status", "incidents");
   const { status } = state;
-  const open = [...state.incidents.values()].filter((incident) => ["confirmed", "acting", "recovering"].includes(incident.state)).length;
+  const open = [...state.incidents.values()].filter((incident) => ["confirmed", "acting", "recovering"].includes(incident.state) && incident.response !== "watch").length;
   return html`<header>
     <a class="brand" href="#/"><b>Outrider</b> <span>${text(status.site)}</span></a>
     <nav aria-label=${t("Pages")}>${MENU.map(([page, [, title, key]]) => html`<a key=${page} href=${`#/${page}`} aria-current=${page === section ? "page" : undefined} title=${`g ${key}`}>${t(title)}${

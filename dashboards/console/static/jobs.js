@@ -43,7 +43,7 @@ export function Training() {
   const mood = now.jobs_idle ? "bad" : now.jobs_running && !now.jobs_unknown ? "good" : "soft";
   const parts = [
     now.jobs_idle && t("{gpus} GPUs are idle. Jobs that stand: {jobs}.", { gpus: now.gpus_idle, jobs: now.jobs_idle }),
-    now.jobs_running ? t("Training runs on {gpus} GPUs. Running jobs: {jobs}.", { gpus: now.gpus_running, jobs: now.jobs_running }) : t("No job is running."),
+    now.jobs_running ? t("Training runs on {gpus} GPUs. Running jobs: {jobs}.", { gpus: now.gpus_running, jobs: now.jobs_running }) : t("No running job is seen."),
     now.jobs_unknown && t("Jobs not heard: {jobs}.", { jobs: now.jobs_unknown }), !now.jobs_idle && now.jobs_running && t("No GPU of a job is idle."),
   ];
   return html`<section class=${`training t-${mood}`} aria-labelledby="training"><h2 id="training" class=${mood}>${parts.filter(Boolean).join(" ")}</h2>

@@ -49,6 +49,7 @@ function Gauges({ gauges, marks }) {
 
 function Errors({ charts, marks }) {
   const titles = { ecc_uncorrected: t("Uncorrected ECC errors"), ecc_corrected: t("Corrected ECC errors"), nvlink: t("NVLink errors"), rdma: t("RDMA port errors") };
+  if (!Object.keys(charts).length) return html`<p class="soft">${t("No counts of ECC, NVLink or RDMA errors have arrived.")}</p>`;
   return html`<div class="columns pairs">${Object.keys(titles).filter((key) => charts[key]).map((key) => html`<${Plot} key=${key} title=${titles[key]} marks=${marks} zero=${true} counts=${true}
     series=${Object.entries(charts[key]).map(([label, points]) => ({ label, times: points.map(([wall]) => wall), values: points.map(([, count]) => count) }))} />`)}</div>`;
 }
