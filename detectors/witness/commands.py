@@ -433,7 +433,7 @@ def maintenance(
 @config_option
 @reason_option
 def pause(config: Path | None, reason: str) -> None:
-    """Stop all actions until `outrider resume`; detection and notifications continue."""
+    """Stop all actions until `outrider resume`; faults are still found and recorded."""
     text = "paused: no action anywhere until `outrider resume`"
     _send(config, "pause", {"on": True}, reason, text)
 

@@ -40,7 +40,14 @@ from outrider.clock import SystemClock
 from outrider.config.alerts import AlertsConfig
 from outrider.config.policy import Policy
 from outrider.fleet import Fleet, Node
-from outrider.incidents import Action, ChangeDetails, IncidentChange, NodeTarget, State
+from outrider.incidents import (
+    Action,
+    ChangeDetails,
+    IncidentChange,
+    NodeTarget,
+    ReplayVerdict,
+    State,
+)
 from outrider.metrics import AGENT_METRICS
 from outrider.signals import Signal, Subject
 
@@ -191,6 +198,9 @@ def witness_page() -> Metrics:
         beats += 1
         for event in ("suspected", "confirmed", "refuted", "resolved"):
             counts.add_decision(_change(event), records)
+        judged = _change("suspected")
+        verdict = ReplayVerdict(cause="data", sure=True, step=7)
+        counts.add_decision(replace(judged, details=replace(judged.details, verdict=verdict)), {})
         counts.add_false_alarm("node.lost")
         for why in (None, "limit: too many"):
             counts.add_decision(_action(why), records)

@@ -39,6 +39,7 @@ ALL = list(expressions(dashboards()))
 CHOICES = list(choices(dashboards()))
 #: Panel -> why it has no data here.
 NOT_IN_THIS_RUN = {
+    "Verdicts by replay": "replays are off",
     "NCCL time-outs": "the job uses gloo",
     "Agents without contact to a witness": "all witnesses are up",
     "Certificates": "the run uses no TLS",

@@ -125,7 +125,8 @@ async def test_the_job_goes_on_and_a_fault_meanwhile_is_recovered(tmp_path, rele
         await cluster.train(60)
         assert (await cluster.ask("w1", "/v1/status"))["version"] == __version__
         assert cluster.attempt == 1
-        assert await cluster.confirmed() == set()
+        # An agent that is away for four seconds is recorded; the pause holds its page back.
+        assert await cluster.confirmed() <= {"agent.lost"}
         assert [event.type for event in cluster.scheduler.events if event.webhook] == []
 
         os.kill(cluster.rank_pid(1), signal.SIGKILL)  # under an old agent, beside a new one
@@ -135,7 +136,7 @@ async def test_the_job_goes_on_and_a_fault_meanwhile_is_recovered(tmp_path, rele
         await cluster.command("resume")
         await until(lambda: cluster.has_started_after(1), "the job is not restarted")
         await cluster.train(10)
-        assert await cluster.confirmed() - {"job.standing"} == {"job.rank_exit"}
+        assert await cluster.confirmed() - {"job.standing", "agent.lost"} == {"job.rank_exit"}
     run = read_run(site.records(), site.world)
     assert run.attempts == 2
     assert run.repeated_steps <= 1
