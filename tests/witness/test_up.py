@@ -180,6 +180,7 @@ async def test_confirms_a_killed_rank_and_survives_the_death_of_the_leader(
         answered = client.get("/v1/status")
         (line,) = answered["jobs"].values()
         heard, state = line.pop("heard_s"), line.pop("state")
+        del line["began"], line["goodput"]  # they depend on the time that has passed
         assert line.pop("standstill")["gpus"] == 2  # no one has started it again
         assert answered["jobs"] == {"j1": {"attempt": 1, "ranks": 2, "ended": None, "spares": []}}
         assert (heard is None or heard < 60) and state in ("restarting", "standing")
