@@ -107,6 +107,7 @@ def test_reads_exports_in_one_line() -> None:
     values = [[str((1773000000 + n) * 10**9), line] for n, line in enumerate(lines)]
     for export in (
         {"data": {"result": [{"stream": {}, "values": values[::-1]}]}},
+        {"status": "success", "data": {"resultType": "streams", "result": [{"values": values}]}},
         {"events": [{"timestamp": 1773000000000, "message": line} for line in lines]},
     ):
         (found,) = findings("-", text=json.dumps(export))
