@@ -27,6 +27,7 @@ class Site:
         self.recent = RecentState(Fleet(nodes=FLEET.nodes), self.clock)
         self.history = HistoryRecorder(self.recent, self.clock, self.folder, days=3)
         self.history.recall()
+        self.history.advance()  # before it has heard of the job
         self.start(self.attempt, self.launch)
 
     def tell(self, kind, value, rank=0, **data):

@@ -56,6 +56,7 @@ class Account(msgspec.Struct, kw_only=True):
         launch, attempt, step: of the newest step; -1: there was none. `best`: the highest step.
         is_restarted: a later attempt has begun since.
         is_released: the job holds no GPUs; `is_finished`: it has ended well.
+        released_at: where its time ended when it was last released, until the next step.
         spell: the newest, which may still grow.
         trained, counted: GPU-seconds of training, and of every use but `unknown`.
     """
@@ -73,6 +74,7 @@ class Account(msgspec.Struct, kw_only=True):
     is_restarted: bool = False
     is_released: bool = False
     is_finished: bool = False
+    released_at: float | None = None
     spell: Spell | None = None
     trained: float = 0.0
     counted: float = 0.0
@@ -116,8 +118,12 @@ class JobTime:
             account.trained = account.counted = 0.0
             account.intervals = []
         wall = max(wall, account.until)
-        seconds = wall - account.until
         usual = account.usual_seconds() or step_seconds
+        if account.released_at is not None and account.step >= 0:  # it may have trained unseen
+            unseen = (usual or 0.0) * (step - account.best)
+            account.until = max(account.released_at, min(account.until, wall - unseen))
+        account.released_at = None
+        seconds = wall - account.until
         lost: Use
         if account.step < 0:
             lost, work = "start", step_seconds or 0.0
@@ -187,6 +193,7 @@ class JobTime:
             self.closed.append(account.spell)
         account.spell = None
         account.is_released = True
+        account.released_at = account.until
 
     def _add(self, account: Account, use: Use, end: float) -> None:
         begin = account.until
