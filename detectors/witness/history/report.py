@@ -13,10 +13,9 @@ import msgspec
 from detectors.witness.history.job_time import Spell
 from detectors.witness.history.node_log import NodeEntry
 from detectors.witness.incident_record import IncidentRecord
-from outrider.incidents import CONFIRMED
+from detectors.witness.ledger_writes import NOTIFY
+from outrider.incidents import CONFIRMED, OF_A_MACHINE
 
-#: Responses to faults that can stop a job, or ask for a repair.
-SERIOUS: Final = frozenset({"page", "drain", "restart"})
 #: How long before the last step an incident may have been opened that stopped the job, seconds.
 EARLY_SECONDS: Final = 2.0
 #: Widths of the chart's columns, seconds; the first is taken that needs no more than the maximum.
@@ -297,7 +296,7 @@ def _with_faults(
             continue
         for job in record.restarts if "restart" in record.times else ():
             ordered[job].append((_wall(record, "restart"), record.fault))
-        if record.response in SERIOUS:
+        if record.response in NOTIFY:
             for job in {record.subject.job or "", *(record.details.jobs or ())}:
                 opened[job].append((_opened(record), record.fault))
     for times in (*ordered.values(), *opened.values()):
@@ -362,7 +361,7 @@ def _waiting(period: Period, outages: Iterable[Outage]) -> list[Outage]:
     """Return the nodes that are quarantined or drained, or have an open fault that pages."""
     waiting = {one.node: one for one in outages if one.end is None}
     for record in sorted(period.records, key=_opened):
-        is_due = record.state in CONFIRMED and record.response in SERIOUS and _is_of_machine(record)
+        is_due = record.state in CONFIRMED and record.response in NOTIFY and _is_of_machine(record)
         for node in _nodes_of(record):
             if is_due or period.quarantined.get(node) == record.incident:
                 waiting.setdefault(node, _outage(record, node, _opened(record), None))
@@ -392,7 +391,7 @@ def _line(record: IncidentRecord) -> IncidentLine:
 
 
 def _is_of_machine(record: IncidentRecord) -> bool:
-    return record.culprit in ("gpu", "node", "nic", "link")
+    return record.culprit in OF_A_MACHINE
 
 
 def _nodes_of(record: IncidentRecord) -> list[str]:
