@@ -1,6 +1,7 @@
 """Shared by all tests: settings of hypothesis, the skips that are expected, and an etcd."""
 
 import contextlib
+import gc
 import os
 import shutil
 import socket
@@ -32,8 +33,36 @@ EXPECTED_SKIPS = {
 }
 
 
+#: Files that start a whole site and judge what it does in real time. They run one after another:
+#: side by side they would starve each other's witnesses, and they share ports and names of nodes.
+SITES = {
+    "test_any_launcher.py",
+    "test_campaign.py",
+    "test_console_site_real.py",
+    "test_drill_real.py",
+    "test_fault_to_repair_real.py",
+    "test_grafana_live.py",
+    "test_job_under_the_agent.py",
+    "test_large_job.py",
+    "test_nan_loss.py",
+    "test_ordinary_week_real.py",
+    "test_tutorials.py",
+    "test_upgrade_real.py",
+}
 #: Folders whose files with real processes take minutes each.
-SLOW_FOLDERS = ("integrations", "job", "drills", "docs", "alerts", "deploy", "sdk")
+SLOW_FOLDERS = ("integrations", "job", "sdk", "docs", "deploy", "drills", "alerts")
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_collection():
+    """Spare the garbage collector the modules and tests, which stay until the end."""
+    gc.disable()
+    try:
+        return (yield)
+    finally:
+        gc.collect()
+        gc.freeze()
+        gc.enable()
 
 
 @pytest.hookimpl(trylast=True)
@@ -41,26 +70,23 @@ def pytest_collection_modifyitems(items):
     """Begin with the slow files, so that the quick ones keep all workers busy until the end."""
     real = {item.path for item in items if item.get_closest_marker("real")}
     places = {name: place for place, name in enumerate(SLOW_FOLDERS)}
-    items.sort(
-        key=lambda item: (
-            (item.path not in real, places.get(item.path.parent.name, len(places)), item.path)
-        )
-    )
 
+    def order(item):
+        place = places.get(item.path.parent.name, len(places))
+        return item.path.name not in SITES, item.path not in real, place, item.path
 
-#: Agents see all processes of the machine, and these files use the same names of nodes and jobs.
-SLURM_SITES = {"test_fault_to_repair_real.py", "test_ordinary_week_real.py"}
+    items.sort(key=order)
 
 
 @pytest.hookimpl(optionalhook=True)
 def pytest_xdist_make_scheduler(config, log):
-    """Give each file to one worker, and all of `SLURM_SITES` to the same."""
+    """Give each file to one worker, and all of `SITES` to the same."""
     from xdist.scheduler import LoadFileScheduling
 
     class Scheduling(LoadFileScheduling):
         def _split_scope(self, nodeid):
             file = super()._split_scope(nodeid)
-            return "Slurm sites" if Path(file).name in SLURM_SITES else file
+            return "sites" if Path(file).name in SITES else file
 
     return Scheduling(config, log) if config.getoption("dist") == "loadfile" else None
 

@@ -26,10 +26,12 @@ def preload() -> None:
     A child forked afterwards finishes its first step within a third of a second. Nothing is
     computed here, because no thread may exist when ranks are forked.
     """
+    import gc
     import importlib
 
-    import torch
-
-    torch.set_num_threads(1)
+    gc.disable()  # imports make objects that stay, and each collection would visit them again
+    importlib.import_module("torch").set_num_threads(1)
     for name in (*MODULES, *SPLIT_MODULES):
         importlib.import_module(name)
+    gc.freeze()  # the collector would write to memory that is shared with the ranks
+    gc.enable()

@@ -176,7 +176,8 @@ def test_a_lost_node_costs_one_restart_and_the_job_can_be_submitted_again(site: 
         site.wait_for_steps(number, 2)
         found = site.confirmed()
         assert [one.fault for one in found] == ["node.lost"], [one.explanation for one in found]
-        assert (site.restarts(number), site.ranks(number, 2)[2][1]) == (1, site.nodes[-1])
+        moved = (site.restarts(number), site.ranks(number, 2)[2][1])
+        assert moved == (1, site.nodes[-1]), site.story()
         assert site.status().out_of_service[node].fault == "node.lost"
         site.cancel_all()
         assert_protected(site, train(site, "impatient"), job="impatient")

@@ -7,6 +7,7 @@ import pytest
 import torch
 import transformers
 from accelerate import Accelerator, DataLoaderConfiguration
+from accelerate.utils import extract_model_from_parallel
 from lightning.fabric.utilities.distributed import DistributedSamplerWrapper
 from support.forked_attempts import attempt, kill_after_copy
 from torchdata.stateful_dataloader import StatefulDataLoader
@@ -21,6 +22,12 @@ pytestmark = [pytest.mark.real, pytest.mark.filterwarnings("ignore")]
 
 #: (moment, finished steps). An epoch has 4 steps, a job 12.
 FAULTS = [("in a step", 2), ("in a step", 4), ("in a step", 6), ("between epochs", 8)]
+
+
+@pytest.fixture(scope="module", autouse=True)
+def _late_imports():
+    """Let Accelerate import DeepSpeed once, and not in each attempt."""
+    extract_model_from_parallel(torch.nn.Identity())
 
 
 class Stream(torch.utils.data.IterableDataset):

@@ -1,8 +1,7 @@
 """Small jobs with each kind of parallelism, two ranks each, restarted from one parent process.
 
-    python parallel_jobs.py KIND STARTS FOLDER [AGENT]
-
-Prints one JSON line for each start: exit codes by rank (null: ended after 60 s), and the losses.
+Each line of standard input is a JSON list: KIND, STARTS, FOLDER, AGENT. The answer is a JSON line
+with an entry for each start: exit codes by rank (null: ended after 60 s), and the losses.
 AGENT "none": without the SDK. Kinds: `ddp`, `files` (each rank reads files of its own, of other
 lengths), `fsdp1`, `fsdp2`, `tensor` (parallelize_module), `pipeline` (two stages of equal shape).
 """
@@ -20,6 +19,7 @@ import torch.distributed as dist
 from torch import nn
 
 import outrider
+from drills.job import preload
 from outrider.sdk.settings import Limits, RankIdentity, RunOptions
 
 STEPS = 40
@@ -217,13 +217,9 @@ def free_port():
         return one.getsockname()[1]
 
 
-def main(kind, starts, folder, agent=""):
+def run_starts(kind, starts, folder, agent):
     folder = Path(folder)
-    import torch._dynamo
-    import torch.distributed.fsdp
-    import torch.distributed.pipelining  # noqa: F401
-
-    for attempt in range(1, int(starts) + 1):
+    for attempt in range(1, starts + 1):
         port = free_port()
         codes = wait([fork(kind, rank, port, folder, agent, attempt) for rank in (0, 1)])
         losses = [
@@ -232,8 +228,10 @@ def main(kind, starts, folder, agent=""):
         ]
         for rank in (0, 1):
             (folder / f"rank-{rank}.json").unlink(missing_ok=True)
-        print(json.dumps({"codes": codes, "losses": losses}), flush=True)
+        yield {"codes": codes, "losses": losses}
 
 
 if __name__ == "__main__":
-    main(*sys.argv[1:])
+    preload()
+    for line in sys.stdin:
+        print(json.dumps(list(run_starts(*json.loads(line)))), flush=True)

@@ -1,7 +1,6 @@
 """Jobs of each kind of parallelism train as without the SDK beside an agent that restarts."""
 
 import json
-import os
 import subprocess
 import sys
 import threading
@@ -16,15 +15,19 @@ pytestmark = pytest.mark.real
 PROGRAM = Path(__file__).with_name("parallel_jobs.py")
 
 
-def run(kind, starts, folder, agent):
-    """Return the result of each start of a job: {"codes", "losses"}."""
-    folder.mkdir(exist_ok=True)
-    command = [sys.executable, str(PROGRAM), kind, str(starts), str(folder), agent]
-    environment = os.environ | {"PYTHONPATH": str(PROGRAM.parent.parent.parent)}
-    done = subprocess.run(
-        command, capture_output=True, text=True, env=environment, check=True, timeout=600
-    )
-    return [json.loads(line) for line in done.stdout.splitlines()]
+@pytest.fixture(scope="module")
+def run():
+    """Return a function that gives the result of each start of a job: {"codes", "losses"}."""
+    with subprocess.Popen(
+        [sys.executable, str(PROGRAM)], stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True
+    ) as parent:
+
+        def request(kind, starts, folder, agent):
+            folder.mkdir(exist_ok=True)
+            print(json.dumps([kind, starts, str(folder), agent]), file=parent.stdin, flush=True)
+            return json.loads(parent.stdout.readline())
+
+        yield request
 
 
 @pytest.fixture
@@ -47,7 +50,7 @@ def restarting_agent(agent):
 @pytest.mark.parametrize(
     ("kind", "starts"), [("fsdp2", 8), ("tensor", 2), ("pipeline", 2), ("files", 2)]
 )
-def test_a_job_is_saved_and_trains_as_without_outrider(restarting_agent, tmp_path, kind, starts):
+def test_a_job_is_saved_and_trains_as_without_outrider(run, restarting_agent, tmp_path, kind, starts):
     undisturbed = run(kind, 1, tmp_path / "without", "none")
     assert undisturbed[0]["codes"] == [0, 0]
     folder = tmp_path / "with"
@@ -60,7 +63,7 @@ def test_a_job_is_saved_and_trains_as_without_outrider(restarting_agent, tmp_pat
     )
 
 
-def test_a_job_that_cannot_be_saved_trains_as_without_outrider(restarting_agent, tmp_path):
+def test_a_job_that_cannot_be_saved_trains_as_without_outrider(run, restarting_agent, tmp_path):
     undisturbed = run("fsdp1", 1, tmp_path / "without", "none")
     assert undisturbed[0]["codes"] == [0, 0]
     assert run("fsdp1", 3, tmp_path / "with", restarting_agent.socket) == undisturbed * 3
@@ -69,7 +72,7 @@ def test_a_job_that_cannot_be_saved_trains_as_without_outrider(restarting_agent,
     assert newest_step(tmp_path / "with/snapshots-3", "j") is None
 
 
-def test_saves_a_data_parallel_job_beside_a_restarting_agent(restarting_agent, tmp_path):
+def test_saves_a_data_parallel_job_beside_a_restarting_agent(run, restarting_agent, tmp_path):
     (first,) = run("ddp", 1, tmp_path, restarting_agent.socket)
     assert first["codes"] == [0, 0]
     assert newest_step(tmp_path / "snapshots-1", "j") == 39

@@ -304,6 +304,16 @@ rank_map_dir = "{self.folder}/ranks"
             and not str(one.subject.job).startswith("slurm-")  # of another test on this machine
         ]
 
+    def story(self) -> str:
+        """Return the incidents since `since_t` with their actions, also mere suspicions."""
+        lines = []
+        for listed in self._ask("incidents"):
+            one = read_view(IncidentView, self._ask(f"incidents/{listed['incident']}"))
+            if max(one.times.values(), default=0.0) >= self.since_t:
+                lines += [f"{one.fault} {one.state} {one.times}: {one.explanation}"]
+                lines += [f"  {action}" for action in one.actions]
+        return "\n".join(lines)
+
     def wait_for(self, fault: str) -> IncidentView:
         return self.until(lambda: [one for one in self.confirmed() if one.fault == fault], 30)[0]
 
