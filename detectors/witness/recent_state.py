@@ -424,11 +424,17 @@ class RecentState:
             ]
             history.slots = tuple((str(node), gpu) for node, gpu in pairs)
 
+    def _finished_wall(self, step: Signal) -> float:
+        """Return when a step was finished: its report may have waited at the agent, or here."""
+        observed = finite(step.data.get("observed_s"))  # 0: before its node's last boot
+        waited = max(0.0, self._clock.monotonic() - observed) if observed else 0.0
+        return self._clock.wall() - waited - (finite(step.data.get("age_s")) or 0.0)
+
     def _add_step(self, history: JobHistory, signal: Signal) -> None:
         if not isinstance(signal.value, int | float) or not math.isfinite(signal.value):
             return
         step = int(signal.value)
-        wall = self._clock.wall() - (finite(signal.data.get("age_s")) or 0.0)
+        wall = self._finished_wall(signal)
         if signal.rank is not None:
             history.work.add(signal.rank, len(history.slots), step, wall, signal.data)
         loss = as_figure(signal.data.get("loss"))

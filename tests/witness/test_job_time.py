@@ -127,6 +127,29 @@ async def test_steps_that_a_witness_missed_are_training(site):
     assert await site.seconds() == {"train": 6050}
 
 
+async def test_a_step_counts_when_it_was_made_however_late_its_report_comes(site):
+    site.train(0, 9)
+    site.start(2)
+    site.wait(50)
+    for step in (10, 11, 12):  # made 20, 10 and 0 s ago
+        site.tell("step", step, step_s=10.0, observed_s=site.clock.monotonic() - 10 * (12 - step))
+    assert await site.seconds() == {"train": 130, "restart": 20}
+
+
+@pytest.mark.parametrize("seconds", [-75, 245, 7200])
+async def test_a_clock_that_is_set_adds_no_time_and_takes_none(site, monkeypatch, seconds):
+    site.train(0, 9)
+    site.wait(5)
+    monkeypatch.setattr(site.clock, "wall", lambda: site.clock.monotonic() + seconds)
+    site.start(2)
+    site.wait(15)
+    site.train(10, 19)
+    monkeypatch.undo()
+    site.train(20, 29)
+    assert await site.seconds() == {"train": 300, "restart": 20}
+    assert site.goodput() == pytest.approx(300 / 320)
+
+
 async def test_a_torn_line_and_repeated_rows_change_nothing(site):
     site.wait(30)
     site.train(0, 9)

@@ -162,6 +162,18 @@ class JobTime:
         for job in released[:-RELEASED_MAX]:
             del self.accounts[job]
 
+    def shift(self, seconds: float) -> None:
+        """Follow a clock that was set by `seconds`: no time has passed, and none is counted."""
+        for account in self.accounts.values():
+            if account.spell is not None:
+                self.closed.append(account.spell)
+            account.spell = None
+            account.began += seconds
+            account.until += seconds
+            account.seen += seconds
+            if account.released_at is not None:
+                account.released_at += seconds
+
     def open_spells(self) -> Iterable[Spell]:
         """Yield copies of the spells that may still grow."""
         for account in self.accounts.values():

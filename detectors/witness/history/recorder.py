@@ -20,6 +20,8 @@ from outrider.signals import Signal
 
 ADVANCE_SECONDS: Final = 1.0
 WRITE_SECONDS: Final = 10.0
+#: The time of day was set if it moves by this much more, or less, than time has passed.
+CLOCK_STEP_SECONDS: Final = 1.0
 #: Rows of each kind that wait for a disk that fails; older ones are dropped.
 WAITING_MAX: Final = 100_000
 
@@ -46,6 +48,7 @@ class HistoryRecorder:
         self._recent = recent
         self._clock = clock
         self._days = days
+        self._offset = clock.wall() - clock.monotonic()
         recent.on_step = self._on_step
 
     def recall(self) -> None:
@@ -60,6 +63,7 @@ class HistoryRecorder:
 
     def advance(self) -> None:
         """Bring the accounts up to now."""
+        self._follow_clock()
         jobs = {history.job: self._job_now(history) for history in self._recent.listed()}
         self.time.advance(jobs, self._clock.wall())
 
@@ -126,8 +130,14 @@ class HistoryRecorder:
 
     def _on_step(self, history: JobHistory, point: StepPoint) -> None:
         if history.slots:
+            self._follow_clock()
             now = self._job_now(history)
             self.time.add_step(history.job, now, point.wall, point.step, point.step_s)
+
+    def _follow_clock(self) -> None:
+        before, self._offset = self._offset, self._clock.wall() - self._clock.monotonic()
+        if abs(self._offset - before) >= CLOCK_STEP_SECONDS:
+            self.time.shift(self._offset - before)
 
     def _job_now(self, history: JobHistory) -> JobNow:
         state = history.state
