@@ -41,10 +41,15 @@ from outrider.wire import UNREADABLE
 
 #: How often new copies are looked for, seconds.
 POLL_SECONDS: Final = 0.02
+#: The slots' files are read again until their folder has not changed for this long, seconds: two
+#: changes within one tick of the clock have the same time.
+SETTLED_SECONDS: Final = 1.0
 #: Pause after a copy that the partner did not take.
 RETRY_SECONDS: Final = 1.0
 #: Until a copy has been held, the speed of that is taken to be this. Bytes a second.
 _HOLDING_SPEED: Final = 1e9
+#: Interval at which the memory of removed copies is given back while none is held, seconds.
+_TIDY_SECONDS: Final = 1.0
 
 
 class _Source(NamedTuple):
@@ -123,7 +128,9 @@ class CopySender:
         self._send_seconds: dict[RankIdentity, float] = {}
         self._hold_seconds: dict[RankIdentity, float] = {}
         self._holding: dict[RankIdentity, threading.Thread] = {}
-        self._is_asked_to_hold = False
+        self._asked_to_hold = threading.Event()
+        #: When the folder of slots had last changed as it was read, and its ranks.
+        self._listed: tuple[int, dict[RankIdentity, Path]] | None = None
         self._counts = CopyCounts()
         self._counted = CopyCounts()
         #: (partner, job) -> until when. A job whose copies are refused must not pause others.
@@ -138,7 +145,7 @@ class CopySender:
 
     def _hold_if_asked(self) -> None:
         self._store.unmap_removed()
-        if self._is_asked_to_hold:
+        if self._asked_to_hold.wait(_TIDY_SECONDS):
             self.hold_new()
 
     def hold_new(self) -> list[threading.Thread]:
@@ -164,7 +171,8 @@ class CopySender:
         now = time.monotonic()
         self._paused = {key: until for key, until in self._paused.items() if until > now}
         ranks = self._ranks()
-        self._is_asked_to_hold &= bool(ranks)
+        if not ranks:
+            self._asked_to_hold.clear()
         before = dict(self._send_seconds)
         sent = sum(
             self._send_rank(rank, path)
@@ -185,12 +193,20 @@ class CopySender:
 
     def _ranks(self) -> dict[RankIdentity, Path]:
         """Return the ranks that have a partner, each with its copy area."""
+        try:
+            changed = self._slots.stat().st_mtime_ns  # the agent replaces a file to change it
+        except OSError:
+            return {}
+        if (listed := self._listed) is not None and listed[0] == changed:
+            return listed[1]
+        is_settled = abs(time.time() - changed / 1e9) > SETTLED_SECONDS
         found = {}
         for path in sorted(self._slots.glob("*.json")):
             with contextlib.suppress(OSError, *UNREADABLE):  # the slot was removed meanwhile
                 rank = msgspec.json.decode(path.read_bytes(), type=RankIdentity)
                 if rank.partner:
                     found[rank] = path.with_suffix(".copy")
+        self._listed = (changed, found) if is_settled else None
         return found
 
     def _write_times(self, ranks: dict[RankIdentity, Path]) -> None:
@@ -229,7 +245,7 @@ class CopySender:
             descriptor = files.enter_context(_opened(path))
             is_held = bool(area.read_send_every(descriptor))
             if is_held:
-                self._is_asked_to_hold = True
+                self._asked_to_hold.set()
                 descriptor = files.enter_context(_opened(self._store.path(rank.job, rank.slot)))
             label = next(iter(area.read_labels(descriptor)), None)
             if not label or not _is_to_send(label, rank) or label.step <= self._sent.get(rank, -1):

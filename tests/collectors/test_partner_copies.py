@@ -92,6 +92,19 @@ class Pair:
         return found
 
 
+def test_the_slots_are_read_again_only_when_their_folder_has_changed(tmp_path, monkeypatch):
+    pair = Pair(tmp_path)
+    slots = tmp_path / "n1/slots"
+    os.utime(slots, (1000, 1000))
+    assert pair.sender.send_new() == 0
+    with monkeypatch.context() as patch:
+        patch.setattr(type(slots), "glob", lambda *_: pytest.fail("the folder was listed"))
+        assert pair.sender.send_new() == 0
+    (slots / "j.3.1.json").unlink()
+    pair.copy(4, b"state")
+    assert pair.sender.send_new() == 0
+
+
 def test_the_partner_keeps_the_last_two_copies(tmp_path):
     pair = Pair(tmp_path)
     assert pair.sender.send_new() == 0, "there is no copy yet"
