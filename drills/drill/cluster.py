@@ -27,6 +27,8 @@ from drills.job.options import JobOptions
 STEPS = 220
 #: Of a model that is split, or on the simulated device: its steps take several times as long.
 SPLIT_STEPS = 90
+#: Where all faults are over at once: the job need not outlast them.
+SHORT_STEPS = 70
 PACE_SECONDS = 0.1
 
 
@@ -49,12 +51,14 @@ class DrillCluster:
         *,
         job: JobOptions | None = None,
         scheduler: type[DrillScheduler] = LocalScheduler,
+        steps: int | None = None,
     ) -> None:
         self.site = site
         self.seed = seed
         self.relayed_node = relayed_node
         self.job = job = job or JobOptions()
-        self.steps = STEPS if job.parallel == "ddp" and job.device != DEVICE_TYPE else SPLIT_STEPS
+        is_quick = job.parallel == "ddp" and job.device != DEVICE_TYPE
+        self.steps = steps or (STEPS if is_quick else SPLIT_STEPS)
         self.relays: dict[str, Relay] = {}
         self.nodes = {name: DrillNode(site, name) for name in site.nodes}
         self.frozen: list[int] = []

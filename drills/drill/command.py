@@ -30,7 +30,7 @@ from drills.drill.campaign.command import (
     run_campaign,
 )
 from drills.drill.campaign.site import HANG_SECONDS
-from drills.drill.cluster import DrillCluster
+from drills.drill.cluster import SHORT_STEPS, DrillCluster
 from drills.drill.processes import DrillError
 from drills.drill.records import RunRecords, newest_step, read_run
 from drills.drill.report import (
@@ -81,6 +81,8 @@ class DrillSettings:
     job: JobOptions
     world: int
     log: Log
+    #: Of the job; None: enough for every fault.
+    steps: int | None = None
 
 
 @click.command()
@@ -387,6 +389,7 @@ async def _run_drill(
             job=job,
             world=world,
             log=log,
+            steps=SHORT_STEPS if chosen == ["kill"] else None,
         )
         log("a run without faults, for comparison")
         baseline, baseline_failures = await run_baseline(settings)
@@ -479,7 +482,7 @@ async def run_baseline(settings: DrillSettings) -> tuple[RunRecords, list[str]]:
         DrillError: the job does not run.
     """
     site = _site(settings, "undisturbed")
-    async with DrillCluster(site, settings.seed, job=settings.job) as cluster:
+    async with DrillCluster(site, settings.seed, job=settings.job, steps=settings.steps) as cluster:
         await cluster.submit()
         await _wait_for_end(cluster, settings.log, "undisturbed")
         incidents = [one.view() for one in await cluster.incidents()]
@@ -503,7 +506,9 @@ async def run_fault(
     events: list[SchedulerEvent] = []
     try:
         uses_relay = victim_node(site, rng) if expected.uses_relay else None
-        async with DrillCluster(site, settings.seed, uses_relay, job=settings.job) as cluster:
+        async with DrillCluster(
+            site, settings.seed, uses_relay, job=settings.job, steps=settings.steps
+        ) as cluster:
             try:
                 observations = await _play(cluster, expected, rng, settings)
             finally:
