@@ -20,10 +20,17 @@ def example(page: str) -> str:
     return re.findall(r"```python\n(.*?)```", (ROOT / page).read_text(), re.DOTALL)[0]
 
 
+def shortened() -> str:
+    """Return the example with five epochs: the kill comes in the third."""
+    script, count = re.subn(r"epochs\(20\)", "epochs(5)", example("README.md"))
+    assert count == 1
+    return script
+
+
 @pytest.fixture(scope="module")
 def without_outrider(tmp_path_factory) -> dict[str, str]:
     """Return the losses of the example with all lines of Outrider taken out."""
-    script = example("README.md")
+    script = shortened()
     script = re.sub(r"(?m)^(import outrider|run\W.*|\s+step\.report.*)\n", "", script)
     script = script.replace("run.epochs", "range").replace("with run.step() as step", "if True")
     script = "import itertools\nsteps = itertools.count()\n" + script
@@ -46,7 +53,7 @@ def test_both_pages_show_the_same_script():
 @pytest.mark.parametrize("options", [["--watch"], []], ids=["watched", "launcher alone"])
 def test_it_resumes_at_its_last_step_with_the_same_losses(tmp_path, without_outrider, options):
     pid = "import os\nopen('pid', 'w').write(str(os.getpid()))\n"
-    (tmp_path / "train.py").write_text(example("README.md").replace("run = ", pid + "run = "))
+    (tmp_path / "train.py").write_text(shortened().replace("run = ", pid + "run = "))
     variables = {"OUTRIDER_JOB": "doc", "OUTRIDER_SNAPSHOTS": "snapshots", "OMP_NUM_THREADS": "1"}
     output = ""
     with subprocess.Popen(
@@ -64,7 +71,7 @@ def test_it_resumes_at_its_last_step_with_the_same_losses(tmp_path, without_outr
     assert job.returncode == 0, output
     assert "restored step" in output, output
     steps = STEP.findall(output)
-    assert len(without_outrider) == 500
-    assert len(steps) <= 501, "one step is lost if the rank dies before its copy is complete"
+    assert len(without_outrider) == 125
+    assert len(steps) <= 126, "one step is lost if the rank dies before its copy is complete"
     assert set(steps) <= set(without_outrider.items())
-    assert len(set(steps)) >= 499, "the rank may die between a step and its line"
+    assert len(set(steps)) >= 124, "the rank may die between a step and its line"

@@ -66,9 +66,9 @@ def test_an_interrupted_drill_leaves_no_process(tmp_path: Path) -> None:
     )
     assert child.stderr is not None
     deadline = time.monotonic() + 120
-    while (
-        not list((tmp_path / "drill").glob("undisturbed/records/*")) and time.monotonic() < deadline
-    ):
+    # While the job starts. The campaign's test interrupts a site whose job trains.
+    while not (tmp_path / "drill/undisturbed/logs/launcher-n5.log").exists():
+        assert time.monotonic() < deadline and child.poll() is None
         time.sleep(0.2)
     child.send_signal(signal.SIGINT)
     _, messages = child.communicate(timeout=60)

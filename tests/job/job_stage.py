@@ -15,6 +15,7 @@ from typing import Any
 
 WORLD = 4
 STEPS = 30
+BATCH = 2
 
 
 class Stage:
@@ -44,6 +45,8 @@ class Stage:
             "MASTER_ADDR": "127.0.0.1",
             "MASTER_PORT": _free_port(),
             "DRILL_STEPS": STEPS,
+            "DRILL_BATCH": BATCH,
+            "DRILL_PACE": 0.15,  # so that a fault finds the job running
             "DRILL_SEED": 5,
             "DRILL_OUT": folder / "records",
             "DRILL_SAVE_EVERY": 0,

@@ -231,11 +231,11 @@ def test_a_killed_rank_opens_an_incident_under_every_launcher(
     # Without the socket in their environment, ranks of two nodes on one machine look like one node.
     cluster.start_agents(*(("n1", "n2") if agent else ("n1",)))
     name, others = begin(cluster, launcher, job, agent)
+    cluster.until(lambda: len(list(cluster.out.glob("*.*.*"))) == WORLD)
     known = cluster.until(
         lambda: [one["jobs"] for one in cluster.ask("status") if name in one.get("jobs", {})]
     )[0]
     assert known[name]["ranks"] == WORLD and not others & known.keys()
-    cluster.until(lambda: len(list(cluster.out.glob("*.*.*"))) == WORLD)
     os.kill(cluster.pid_of(1), signal.SIGKILL)
     (incident,) = cluster.until(
         lambda: [

@@ -16,7 +16,7 @@ from outrider.snapshots import raise_fence
 
 pytestmark = pytest.mark.real
 
-SMALL = {"DRILL_STEPS": 3, "DRILL_BATCH": 2, "DRILL_LAYERS": 1}
+SMALL = {"DRILL_STEPS": 3, "DRILL_PACE": 0, "DRILL_LAYERS": 1}
 TIMEOUT_SECONDS = 120.0
 
 

@@ -114,7 +114,7 @@ collect = false
         while not (found := condition()):
             logs = "".join(path.read_text()[-800:] for path in sorted(self.folder.glob("*.log")))
             assert time.monotonic() < end, f"the condition was not met in time\n{logs}"
-            time.sleep(0.1)
+            time.sleep(1.0)  # most conditions start a command
         return found
 
     def close(self) -> None:

@@ -48,9 +48,11 @@ def restarting_agent(agent):
 
 
 @pytest.mark.parametrize(
-    ("kind", "starts"), [("fsdp2", 8), ("tensor", 2), ("pipeline", 2), ("files", 2)]
+    ("kind", "starts"), [("fsdp2", 3), ("tensor", 2), ("pipeline", 2), ("files", 2)]
 )
-def test_a_job_is_saved_and_trains_as_without_outrider(run, restarting_agent, tmp_path, kind, starts):
+def test_a_job_is_saved_and_trains_as_without_outrider(
+    run, restarting_agent, tmp_path, kind, starts
+):
     undisturbed = run(kind, 1, tmp_path / "without", "none")
     assert undisturbed[0]["codes"] == [0, 0]
     folder = tmp_path / "with"

@@ -7,7 +7,7 @@ import signal
 import time
 
 import pytest
-from job_stage import STEPS, WORLD
+from job_stage import BATCH, STEPS, WORLD
 from sdk_fakes import until
 
 from outrider.snapshots import raise_fence
@@ -178,7 +178,7 @@ def test_reads_every_sample_once(undisturbed):
         if key[1] != "digest"
         for sample in records[2]
     ]
-    assert len(read) == len(set(read)) == STEPS * WORLD * 8
+    assert len(read) == len(set(read)) == STEPS * WORLD * BATCH
     digests = {records for key, records in undisturbed.items() if key[1] == "digest"}
     assert len(digests) == 1, "all replicas must end with the same bits"
     losses = [float.fromhex(undisturbed[0, step][0]) for step in range(STEPS)]

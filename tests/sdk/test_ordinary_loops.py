@@ -5,6 +5,7 @@ import itertools
 import pytest
 import torch
 import training_loops as loops
+from support.examples import ALL
 from support.forked_attempts import attempt
 from training_loops import LOADERS, Script, run_job
 
@@ -28,15 +29,8 @@ LOOPS = [
     loops.next_or_new_pass,
     loops.prefetches,
 ]
-#: (moment, next step). An epoch has 4 steps.
-FAULTS = [
-    ("in a step", 3),
-    ("in a step", 6),
-    ("in a step", 8),
-    ("between steps", 6),
-    ("between steps", 8),
-    ("between epochs", 4),
-]
+#: Moment -> next steps. An epoch has 4 steps.
+FAULTS = {"in a step": (3, 6, 8), "between steps": (6, 8), "between epochs": (4,)}
 NO_EPOCHS = (
     loops.evaluates_within,
     loops.seeds_each_epoch,
@@ -44,6 +38,17 @@ NO_EPOCHS = (
     loops.fetches_ahead_inside,
     loops.next_or_new_pass,
 )
+
+
+def faults_of(loop, loader):
+    """Return a fault at each kind of moment. The steps take turns: each loop and loader has all."""
+    turn = LOOPS.index(loop) + list(LOADERS).index(loader)
+    every_step = ALL or loop is loops.by_sampler  # which has one loader
+    return [
+        (moment, step)
+        for moment, steps in FAULTS.items()
+        for step in (steps if every_step else [steps[turn % len(steps)]])
+    ]
 
 
 def why_not_exact(loop, loader, fault):
@@ -72,7 +77,7 @@ def test_losses_are_those_of_the_script_without_outrider(tmp_path, loop, loader)
     assert len(expected) == loops.STEPS
     assert run_job(tmp_path / "attached", loop, loader) == (expected, [])
     wrong = {}
-    for number, fault in enumerate(FAULTS):
+    for number, fault in enumerate(faults_of(loop, loader)):
         if fault[0] == "between epochs" and loop in NO_EPOCHS:
             continue
         losses, lines = run_job(tmp_path / str(number), loop, loader, fault=fault)

@@ -5,10 +5,12 @@ For tests and benchmarks. The agent reads it like a real one: `settings()` belon
 (`FolderEthtool`) reads the cards; `collectors/nic_sensors.py` describes their memory.
 """
 
+import functools
 import json
 import shutil
 import struct
 import subprocess
+import tempfile
 import time
 from pathlib import Path
 
@@ -145,33 +147,33 @@ HEALTHY: dict[str, int] = {
 
 
 def build_library(folder: Path) -> Path:
-    """Compile `libnvidia-ml.so.1` into `folder` if it is missing or older than its source.
+    """Put `libnvidia-ml.so.1` into `folder` if it is missing or older than its source.
 
     Raises:
         OutriderError: there is no C compiler, or it fails.
     """
     target = folder / "libnvidia-ml.so.1"
-    if target.exists() and target.stat().st_mtime >= SOURCE.stat().st_mtime:
-        return target
+    if not target.exists() or target.stat().st_mtime < SOURCE.stat().st_mtime:
+        folder.mkdir(parents=True, exist_ok=True)
+        target.unlink(missing_ok=True)
+        target.write_bytes(_compiled())
+    return target
+
+
+@functools.cache
+def _compiled() -> bytes:
     compiler = shutil.which("cc") or shutil.which("gcc")
     if compiler is None:
         raise OutriderError("the fake NVML library needs a C compiler (cc)")
-    folder.mkdir(parents=True, exist_ok=True)
-    command = [
-        compiler,
-        "-shared",
-        "-fPIC",
-        "-O1",
-        "-Wall",
-        "-Wl,-soname,libnvidia-ml.so.1",
-        "-o",
-        str(target),
-        str(SOURCE),
-    ]
-    done = subprocess.run(command, capture_output=True, text=True, check=False)
-    if done.returncode:
-        raise OutriderError(f"the fake NVML library cannot be built: {done.stderr.strip()[:300]}")
-    return target
+    options = ["-shared", "-fPIC", "-O1", "-Wall", "-Wl,-soname,libnvidia-ml.so.1"]
+    with tempfile.TemporaryDirectory() as folder:
+        target = Path(folder, "library")
+        command = [compiler, *options, "-o", str(target), str(SOURCE)]
+        done = subprocess.run(command, capture_output=True, text=True, check=False)
+        if done.returncode:
+            problem = done.stderr.strip()[:300]
+            raise OutriderError(f"the fake NVML library cannot be built: {problem}")
+        return target.read_bytes()
 
 
 class FakeGpus:

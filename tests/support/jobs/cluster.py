@@ -63,6 +63,8 @@ KINDS = {
     "transformers-zero3": "trainer 3",
     "accelerate": "accelerate",
 }
+#: What the scripts of these kinds import themselves.
+_IMPORTED_BY = {"accelerate": "accelerate", "torchao-8bit": "torchao.optim"}
 FAULTS = {
     "agent": "an agent is killed and started again, three times",
     "rank": "a rank is killed",
@@ -210,8 +212,7 @@ class Cluster:
         self.numbers = itertools.count(1)
         self.processes = multiprocessing.get_context("forkserver")
         frameworks = sorted(filter(None, map(_setup_of, kinds)))
-        if "accelerate" in kinds:
-            frameworks.append("accelerate")
+        frameworks += [module for kind, module in _IMPORTED_BY.items() if kind in kinds]
         self.processes.set_forkserver_preload([*frameworks, "support.jobs.preloaded"])
         self.memory = Path(tempfile.mkdtemp(prefix="outrider-jobs-", dir="/dev/shm"))
         secret = folder / "secret"
