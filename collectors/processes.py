@@ -32,6 +32,7 @@ from collectors.runtime.types import (
     RankUpdate,
     Readings,
 )
+from outrider.linux import pidfd_open
 from outrider.parsers.hostlist import expand
 from outrider.rank_environment import (
     WORLD_MAX,
@@ -398,7 +399,7 @@ class Processes(Collector):
 
     def _may_be_rank(self, pid: int) -> bool:
         try:
-            os.close(os.pidfd_open(pid))
+            os.close(pidfd_open(pid))
         except OSError:
             return False  # a thread, or it has ended
         return bool(self._read_environment(pid))

@@ -1,14 +1,61 @@
-"""Linux calls that Python 3.11 does not wrap."""
+"""Linux calls that Python 3.11 does not wrap, or not in every build.
+
+conda's Python is built against an old C library, and has neither memory files nor pidfds.
+"""
 
 import contextlib
 import ctypes
+import fcntl
 import os
 import signal
 import socket
 
 PR_SET_PDEATHSIG = 1  # linux/prctl.h
+F_ADD_SEALS, F_GET_SEALS = 1033, 1034  # linux/fcntl.h
+F_SEAL_SEAL, F_SEAL_SHRINK, F_SEAL_GROW, F_SEAL_WRITE = 1, 2, 4, 8
+_FIXED_SIZE = F_SEAL_SEAL | F_SEAL_SHRINK | F_SEAL_GROW
+_MFD_CLOEXEC, _MFD_ALLOW_SEALING = 1, 2  # linux/memfd.h
+#: asm-generic/unistd.h; x86-64 has the same numbers.
+_PIDFD_SEND_SIGNAL, _PIDFD_OPEN = 424, 434
 
 _libc = ctypes.CDLL(None, use_errno=True)
+
+
+def _checked(result: int) -> int:
+    if result < 0:
+        number = ctypes.get_errno()
+        raise OSError(number, os.strerror(number))
+    return result
+
+
+def _system_call(*arguments: int) -> int:
+    return _checked(_libc.syscall(*map(ctypes.c_long, arguments)))
+
+
+def memory_file(name: str, *, sealable: bool = False) -> int:
+    """Return the descriptor of a new file in memory; programs that are started do not get it."""
+    flags = _MFD_CLOEXEC | (_MFD_ALLOW_SEALING if sealable else 0)
+    return _checked(_libc.memfd_create(os.fsencode(name), flags))
+
+
+def fix_size(descriptor: int) -> None:
+    """Seal a memory file, so that nobody can change its size or add another seal."""
+    fcntl.fcntl(descriptor, F_ADD_SEALS, _FIXED_SIZE)
+
+
+def has_fixed_size(descriptor: int) -> bool:
+    """Return whether a file was sealed by `fix_size`. Raises OSError if it cannot have seals."""
+    return fcntl.fcntl(descriptor, F_GET_SEALS) & _FIXED_SIZE == _FIXED_SIZE
+
+
+def pidfd_open(pid: int) -> int:
+    """Return a descriptor of a process, which is readable once it has ended. Raises OSError."""
+    return _system_call(_PIDFD_OPEN, pid, 0)
+
+
+def pidfd_send_signal(descriptor: int, number: int) -> None:
+    """Send a signal to the process of a descriptor. Raises OSError."""
+    _system_call(_PIDFD_SEND_SIGNAL, descriptor, number, 0, 0)
 
 
 def die_with_parent(parent: int, number: int = signal.SIGKILL) -> None:

@@ -22,6 +22,7 @@ import msgspec
 from collectors.agent.loop import EventLoop
 from collectors.agent.partner import PartnerCopies
 from collectors.agent.slots import RankIdentity, Slot
+from outrider.linux import pidfd_open
 from outrider.sdk.area import EACH_STEP
 from outrider.sdk.lost_rank import LostRank
 from outrider.wire import Order
@@ -135,7 +136,7 @@ class LostRankWriter:
             group=who.group,
             extra_groups=who.groups,
         )
-        descriptor = os.pidfd_open(process.pid)
+        descriptor = pidfd_open(process.pid)
         self._running[descriptor] = (process, rank, order)
         self._loop.watch(descriptor, lambda: self._on_exit(descriptor))
 

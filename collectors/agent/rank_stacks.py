@@ -16,6 +16,7 @@ from collectors.agent.local_socket import Connection
 from collectors.agent.loop import EventLoop
 from collectors.agent.slots import RankIdentity
 from collectors.runtime.pidfd import open_pidfd
+from outrider.linux import pidfd_send_signal
 from outrider.signals import Signal, SignalData
 
 #: A rank that has not answered in this time cannot run Python, and is asked by a signal.
@@ -63,7 +64,7 @@ class StackSampler:
         for rank in silent:
             if (descriptor := open_pidfd(rank.pid, rank.start_ticks)) is not None:
                 with contextlib.suppress(OSError):
-                    signal.pidfd_send_signal(descriptor, STACK_SIGNAL)
+                    pidfd_send_signal(descriptor, STACK_SIGNAL)
                 os.close(descriptor)
         self._loop.call_later(SIGNAL_SECONDS if silent else 0.0, lambda: self._send(asked, began))
 

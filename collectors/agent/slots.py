@@ -22,6 +22,7 @@ from urllib.parse import quote
 import msgspec
 
 from collectors.runtime.files import list_folder, replace_file
+from outrider.linux import fix_size, has_fixed_size, memory_file
 from outrider.sdk import area, cells, progress_page
 from outrider.wire import UNREADABLE
 
@@ -40,7 +41,6 @@ DESCRIPTORS_MAX = 10_000
 #: The rank's cells without sequence number and beat of the side cell, which change all the time.
 _BEFORE_BEAT = slice(0, progress_page.SIDE_AT)
 _AFTER_BEAT = slice(progress_page.SIDE_AT + 16, progress_page.COMMAND_AT)
-_SEALS = fcntl.F_SEAL_SHRINK | fcntl.F_SEAL_GROW | fcntl.F_SEAL_SEAL
 
 
 class SlotError(Exception):
@@ -54,9 +54,9 @@ def open_rank_file(path: Path) -> int:
 
 def _sealed_file(name: str, body: bytes | bytearray) -> int:
     """Return the descriptor of a new file in memory whose size cannot change."""
-    descriptor = os.memfd_create(name, os.MFD_CLOEXEC | os.MFD_ALLOW_SEALING)
+    descriptor = memory_file(name, sealable=True)
     os.write(descriptor, body)
-    fcntl.fcntl(descriptor, fcntl.F_ADD_SEALS, _SEALS)
+    fix_size(descriptor)
     return descriptor
 
 
@@ -76,7 +76,7 @@ def _find_page(pid: int, like: int) -> int | None:
                 continue
             page = open_rank_file(Path(f"/proc/self/fd/{held}"))
             opened.callback(os.close, page)
-            is_sealed = fcntl.fcntl(page, fcntl.F_GET_SEALS) & _SEALS == _SEALS
+            is_sealed = has_fixed_size(page)
             if is_sealed and os.fstat(page).st_size == progress_page.PAGE_BYTES:
                 return os.dup(page)
     return None

@@ -14,6 +14,7 @@ import msgspec
 
 from collectors.runtime.files import replace_file
 from collectors.runtime.pidfd import process_start_ticks
+from outrider.linux import memory_file
 from outrider.wire import UNREADABLE
 
 STATUS_BYTES = 4096
@@ -75,7 +76,7 @@ class CallStatus:
 
 def create_status_memory() -> int:
     """Return a descriptor of new memory for a `CallStatus`."""
-    descriptor = os.memfd_create("outrider-call-status", os.MFD_CLOEXEC)
+    descriptor = memory_file("outrider-call-status")
     os.ftruncate(descriptor, STATUS_BYTES)
     return descriptor
 

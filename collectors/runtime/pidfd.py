@@ -11,6 +11,8 @@ import os
 import struct
 from pathlib import Path
 
+from outrider.linux import pidfd_open
+
 #: struct pidfd_info of Linux 6.15: mask, cgroup id, 10 x u32 (pid .. fsgid), exit_code. 64 bytes.
 _INFO = struct.Struct("<QQ11Ii")
 _PIDFD_GET_INFO = 0xC040FF0B
@@ -41,7 +43,7 @@ def process_state(pid: int) -> str:
 def open_pidfd(pid: int, start_ticks: int) -> int | None:
     """Return a pidfd of the process that started at `start_ticks`; None if it has exited."""
     try:
-        descriptor = os.pidfd_open(pid)
+        descriptor = pidfd_open(pid)
     except OSError:
         return None
     if start_ticks and process_start_ticks(pid) != start_ticks:

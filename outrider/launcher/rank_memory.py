@@ -11,6 +11,7 @@ from typing import Final
 
 from outrider.launcher.checkpoint_use import Evidence, read_evidence
 from outrider.launcher.messages import Checkpoints, Start
+from outrider.linux import memory_file
 from outrider.sdk.launcher_notes import COPIES_VARIABLE, NOTES_VARIABLE, Notes, read_notes
 
 #: A rank whose snapshot made no progress for this long is not writing, seconds.
@@ -42,9 +43,9 @@ class RankMemory:
         """
         if local_rank not in self._files:
             self._files[local_rank] = _Files(
-                copies=os.memfd_create(f"outrider-copies-{local_rank}"),
-                notes=os.memfd_create(f"outrider-notes-{local_rank}"),
-                evidence=os.memfd_create(f"outrider-evidence-{local_rank}"),
+                copies=memory_file(f"outrider-copies-{local_rank}"),
+                notes=memory_file(f"outrider-notes-{local_rank}"),
+                evidence=memory_file(f"outrider-evidence-{local_rank}"),
             )
         files = self._files[local_rank]
         slot = (rank, start.world)

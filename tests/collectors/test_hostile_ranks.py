@@ -19,6 +19,7 @@ from support.fake_witness import AgentClient
 
 from collectors.agent.local_socket import EVENTS_BURST, EVENTS_PER_SECOND, JOB_NAMES_MAX, RANK_KINDS
 from collectors.agent.slots import SLOTS_MAX
+from outrider.linux import F_ADD_SEALS, F_SEAL_WRITE
 from outrider.sdk import area, progress_page
 from outrider.sdk.cells import SideCell
 from outrider.signals import KINDS
@@ -64,7 +65,7 @@ def resize_page(ranks: Ranks) -> None:
         with pytest.raises(PermissionError):
             page.truncate(size)
     with pytest.raises(PermissionError):
-        fcntl.fcntl(page, fcntl.F_ADD_SEALS, fcntl.F_SEAL_WRITE)
+        fcntl.fcntl(page, F_ADD_SEALS, F_SEAL_WRITE)
     page.write(random.Random(1).randbytes(progress_page.PAGE_BYTES))
 
 

@@ -60,6 +60,7 @@ def test_survivors_save_the_last_step_while_their_devices_spin(stage, agent, tmp
     until(lambda: not (tmp_path / "rank-2").exists(), TIMEOUT_SECONDS)
     last = pages[2].trainer().step
     until(lambda: all(page.trainer().step == last for page in pages), TIMEOUT_SECONDS)
+    until(lambda: (2, last) in stage.records(tmp_path), TIMEOUT_SECONDS)  # a thread writes it
     os.kill(pids[2], signal.SIGKILL)
     stage.wait([pids[2]])
 
