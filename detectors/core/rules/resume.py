@@ -9,6 +9,7 @@ import math
 from collections import deque
 from dataclasses import dataclass, field
 from itertools import pairwise
+from typing import NamedTuple
 from typing import Any
 
 import msgspec
@@ -87,14 +88,28 @@ class _Report(msgspec.Struct, frozen=True, gc=False):
     rate: float | None
 
 
+#: Launch and attempt that a signal names; None: it names no attempt.
+_Start = tuple[str, int] | None
+
+
+class _Commit(NamedTuple):
+    start: _Start
+    contents: SignalData
+
+
+def _start_of(payload: SnapshotPayload) -> _Start:
+    return None if payload.attempt is None else (str(payload.launch), payload.attempt)
+
+
 @dataclass(slots=True)
 class _History:
     """Snapshots and steps of one job, over all its attempts."""
 
     incarnation: str = ""
-    committed: dict[int, SignalData] = field(default_factory=dict)
+    committed: dict[int, _Commit] = field(default_factory=dict)
     reports: deque[_Report] = field(default_factory=lambda: deque(maxlen=REPORTS_MAX))
     restored: int | None = None
+    restored_by: _Start = None
     last: int = -1
     #: Reports from before the stop, while the first steps after it are compared with them.
     before: list[_Report] | None = None
@@ -124,7 +139,7 @@ class ResumeRule:
             state.moved_t = now
         match payload.state:
             case "committed":
-                history.committed[step] = payload.contents
+                history.committed[step] = _Commit(_start_of(payload), payload.contents)
                 while len(history.committed) > SNAPSHOTS_MAX:
                     del history.committed[next(iter(history.committed))]
                 self.suspicions.retract_subject(
@@ -151,7 +166,7 @@ class ResumeRule:
             case "gone_back":  # for a replay; the later snapshots were set aside
                 history.committed = {at: one for at, one in history.committed.items() if at <= step}
             case "restored":
-                self._restored(state, history, step, payload.contents, now)
+                self._restored(state, history, step, payload, now)
             case "mismatch" if self.cluster.job_of(signal, payload, now) is not None:
                 text = signal.text or "a rank does not continue as it was saved"
                 self._suspect(state, "job.resume_mismatch", now, text, "contents")
@@ -218,19 +233,24 @@ class ResumeRule:
             self._suspect(state, "job.resume_mismatch", now, text, "afresh")
 
     def _restored(
-        self, state: JobState, history: _History, step: int, restored: SignalData, now: float
+        self, state: JobState, history: _History, step: int, payload: SnapshotPayload, now: float
     ) -> None:
-        saved = history.committed.get(step)
-        history.restored = step
-        history.last = step
-        history.before = list(history.reports)
-        history.after = []
-        newer = max(history.committed, default=-1)
-        if 0 <= step < newer:
-            text = f"step {step} was restored, and step {newer} had been committed"
-            self._suspect(state, "job.resume_mismatch", now, text, "older")
-        if saved is None:
+        """Judge one rank's restore. Its report may come after others' new steps and snapshots."""
+        start = _start_of(payload)
+        if start is None or (start, step) != (history.restored_by, history.restored):
+            history.restored, history.restored_by = step, start
+            history.last = step
+            history.before = list(history.reports)
+            history.after = []
+            earlier = (
+                at for at, one in history.committed.items() if start is None or one.start != start
+            )
+            if 0 <= step < (newer := max(earlier, default=-1)):
+                text = f"step {step} was restored, and step {newer} had been committed"
+                self._suspect(state, "job.resume_mismatch", now, text, "older")
+        if step not in history.committed:
             return
+        saved, restored = history.committed[step].contents, payload.contents
         wrong = [
             f"{key} was {saved[key]} and is {value}"
             for key, value in restored.items()

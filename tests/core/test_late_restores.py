@@ -1,0 +1,38 @@
+"""A rank's report of its restore may arrive after the job's next snapshot."""
+
+import pytest
+from core_cluster import small_fleet
+
+from detectors.core.engine import Engine
+from outrider.config.policy import Policy
+from outrider.incidents import Verdict
+from outrider.signals import Signal
+
+SAVED = ("committed", 118, 1, {"data_cursor": 7})
+RESTORED = ("restored", 118, 2, {"data_cursor": 7})
+NEXT = ("committed", 119, 2, {})
+
+
+@pytest.mark.parametrize(
+    ("reports", "is_mismatch"),
+    [
+        ([SAVED, RESTORED, NEXT, RESTORED], False),
+        ([SAVED, NEXT, RESTORED, RESTORED], False),
+        ([SAVED, ("committed", 119, 1, {}), RESTORED], True),
+        ([SAVED, RESTORED, NEXT, ("restored", 118, 3, {})], True),
+        ([SAVED, RESTORED, ("restored", 118, 2, {"data_cursor": 0})], True),
+    ],
+    ids=["one is late", "all are late", "an older step", "again after a restart", "other contents"],
+)
+def test_a_restore_is_compared_with_the_snapshots_of_earlier_attempts(reports, is_mismatch):
+    engine = Engine(small_fleet(nodes=2, gpus=4), Policy(), "w1", ("w1",))
+    for rank, (state, step, attempt, contents) in enumerate(reports):
+        data = {"state": state, "attempt": attempt, **contents}
+        now = float(rank)
+        engine.observe(
+            Signal(t=now, kind="snapshot", job="j1", rank=rank, value=step, data=data), now
+        )
+    found = {
+        one.fault for one in engine.suspicions.by_key.values() if one.verdict is Verdict.FAULTY
+    }
+    assert found == ({"job.resume_mismatch"} if is_mismatch else set())
