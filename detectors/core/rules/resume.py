@@ -9,8 +9,7 @@ import math
 from collections import deque
 from dataclasses import dataclass, field
 from itertools import pairwise
-from typing import NamedTuple
-from typing import Any
+from typing import Any, NamedTuple
 
 import msgspec
 
