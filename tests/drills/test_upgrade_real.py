@@ -20,10 +20,21 @@ from drills.drill.processes import OUTRIDER, end, start, until
 from drills.drill.records import newest_step, read_run
 from drills.drill.single_faults import wait_for_step
 from drills.drill.site import NODES, WITNESSES, Site
-from outrider import __version__
+from outrider import __version__, linux
 
 pytestmark = pytest.mark.real
 LAST_RELEASE = "37a2955e"
+#: The last release needs these, and conda's Python lacks them.
+MISSING_CALLS = f"""
+import fcntl, os, runpy
+
+if not hasattr(os, "memfd_create"):
+    linux = runpy.run_path({linux.__file__!r})
+    vars(fcntl).update({{name: value for name, value in linux.items() if name.startswith("F_")}})
+    os.MFD_CLOEXEC, os.MFD_ALLOW_SEALING = 1, 2
+    os.memfd_create = lambda name, flags=1: linux["memory_file"](name, sealable=bool(flags & 2))
+    os.pidfd_open = linux["pidfd_open"]
+"""
 SERVICES = (*(f"witness:{name}" for name in WITNESSES), "deliverer")
 
 
@@ -38,6 +49,7 @@ def released(tmp_path):
     folder = tmp_path / "released"
     with tarfile.open(fileobj=io.BytesIO(archive.stdout)) as files:
         files.extractall(folder, filter="data")
+    (folder / "sitecustomize.py").write_text(MISSING_CALLS)
     project = tomllib.loads((folder / "pyproject.toml").read_text())["project"]
     about = folder / f"outrider-{project['version']}.dist-info"
     about.mkdir()
