@@ -67,7 +67,9 @@ def write_base(base: Path) -> None:
     python = Path(sys.executable).resolve()
     library = Path(sysconfig.get_path("stdlib"))
     shutil.copytree(library, f"{base}{library}", ignore=shutil.ignore_patterns(*_UNUSED))
-    modules = map(str, Path(f"{base}{library}").glob("lib-dynload/*.so"))
+    # The originals: conda's modules find their libraries by a path relative to their own.
+    copied = Path(f"{base}{library}").glob("lib-dynload/*.so")
+    modules = [str(library / "lib-dynload" / one.name) for one in copied]
     shared = set(re.findall(r"\s(/\S+) \(", _output("ldd", str(python), *_TOOLS, *modules)))
     shared |= set(re.findall(_EXPECTED, _output("ldconfig", "-p")))
     for file in (python, *_TOOLS, *shared, *Path("/usr/share/python-wheels").glob("*")):
