@@ -54,9 +54,16 @@ class User:
     def text(self) -> str:
         return str(self.browser.execute_script("return document.body.innerText"))
 
-    def press(self, selector: str, why: str | None = None) -> None:
-        """Click a button; with `why`, also enter the reason and confirm the dialogue."""
-        self.find(f"#do-{selector}").click()
+    def press(self, selector: str, why: str | None = None, *, by_key: bool = False) -> None:
+        """Click a button; with `why`, also enter the reason and confirm the dialogue.
+
+        `by_key`: for a page whose banners come and go, and move the button away from the mouse.
+        """
+        button = self.find(f"#do-{selector}")
+        if by_key:
+            button.send_keys(Keys.ENTER)
+        else:
+            button.click()
         if why is not None:
             self.find(f"#why-{selector}").send_keys(why)
             self.find(f"#send-{selector}").click()

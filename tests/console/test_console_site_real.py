@@ -158,7 +158,7 @@ def test_leader_acts_on_approval_after_witness_is_killed(
     person.screenshot("real-advise")
     os.kill(witness_process(up, killed.name), signal.SIGKILL)
     person.sees("connected to", 30)
-    person.press("approve", "go on")
+    person.press("approve", "go on", by_key=True)
     person.sees("by ada", 30)  # written by the leader
     person.find(".timeline [data-ordered=restart]", 30)
     person.screenshot("real-approved")
