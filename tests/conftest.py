@@ -50,7 +50,9 @@ SITES = {
     "test_upgrade_real.py",
 }
 #: Folders whose files with real processes take minutes each.
-SLOW_FOLDERS = ("integrations", "job", "sdk", "docs", "deploy", "drills", "alerts")
+SLOW_FOLDERS = ("integrations", "job", "sdk", "docs", "deploy")
+#: Folders whose tests only compute. A site takes most of the processor, which they do not mind.
+PATIENT_FOLDERS = ("core", "simulate", "replay")
 
 
 @pytest.hookimpl(wrapper=True)
@@ -67,13 +69,15 @@ def pytest_collection():
 
 @pytest.hookimpl(trylast=True)
 def pytest_collection_modifyitems(items):
-    """Begin with the slow files, so that the quick ones keep all workers busy until the end."""
+    """Run slow and patient files beside the sites; quick ones keep all workers busy to the end."""
     real = {item.path for item in items if item.get_closest_marker("real")}
     places = {name: place for place, name in enumerate(SLOW_FOLDERS)}
 
     def order(item):
-        place = places.get(item.path.parent.name, len(places))
-        return item.path.name not in SITES, item.path not in real, place, item.path
+        folder, is_real = item.path.parent.name, item.path in real
+        place = places.get(folder, len(places)) if is_real else len(places)
+        is_patient = folder in PATIENT_FOLDERS
+        return item.path.name not in SITES, place, not is_patient, not is_real, item.path
 
     items.sort(key=order)
 

@@ -44,7 +44,7 @@ def tool(name: str) -> str:
 
 
 def run(*command: str, cwd: Path) -> str:
-    done = subprocess.run(command, cwd=cwd, capture_output=True, text=True, timeout=120)
+    done = subprocess.run(command, cwd=cwd, capture_output=True, text=True, timeout=500)
     assert done.returncode == 0, done.stdout + done.stderr
     lines = done.stdout.splitlines(keepends=True)
     return "".join(line for line in lines if "UTF-8 strict mode enabled" not in line)
@@ -105,7 +105,7 @@ def test_unit_tests_detect_missing_for(written: Path) -> None:
         cwd=written,
         capture_output=True,
         text=True,
-        timeout=120,
+        timeout=500,
     )
     assert done.returncode != 0
 
