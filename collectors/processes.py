@@ -218,13 +218,15 @@ def identify_rank(process: Process) -> RankProcess | None:
     )
 
 
-def belongs_to_node(process: Process, node: str) -> bool:
+def belongs_to_node(process: Process, node: str, only_socket: str = "") -> bool:
     """Return whether a process belongs to this node.
 
     Matters where several nodes are emulated on one machine: the path of the agent's socket names
-    the node.
+    the node. With `only_socket`, a process must have that very path.
     """
     socket = process.environment.get("OUTRIDER_AGENT", "")
+    if only_socket:
+        return socket == only_socket
     return not socket or Path(socket).parent.name == node
 
 
@@ -443,8 +445,9 @@ class Processes(Collector):
         if not is_new:
             return False
         before = set(self._ranks)
+        node, only_socket = self.context.node, self.context.section.ranks_of_socket
         selected = select_ranks(
-            (one for one in known.values() if belongs_to_node(one, self.context.node)), before
+            (one for one in known.values() if belongs_to_node(one, node, only_socket)), before
         )
         for pid in self._ranks.keys() - {rank.pid for rank in selected}:
             # A running process that is no longer selected: torchrun's own, now that it has workers.

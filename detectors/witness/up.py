@@ -353,6 +353,7 @@ def write_starter(path: Path, mode: str = "observe", *, private: bool = False) -
     if private:
         text += f'\n[agent]\nrun_dir = "{folder}"\n'
         text += "udp_port = 0\ncopies_port = 0\nmetrics_port = 0\n"
+        text += f'\n[collectors]\nranks_of_socket = "{folder}/{socket.gethostname()}/agent.sock"\n'
     try:
         with path.open("x", encoding="utf-8") as file:
             file.write(text)

@@ -44,6 +44,9 @@ class CollectorsSection(Struct, frozen=True, kw_only=True, forbid_unknown_fields
     sysfs_root: SitePath = "/sys"
     #: Where procfs is mounted.
     proc_root: SitePath = "/proc"
+    #: If set, only processes with this path in `OUTRIDER_AGENT` count as ranks.
+    #: `outrider run --watch` sets it, so that it leaves other jobs on the machine alone.
+    ranks_of_socket: str = ""
     #: Device of the kernel log.
     kmsg_path: SitePath = "/dev/kmsg"
     #: Whether to accept lines that a process wrote to the kernel log. For tests and drills only.

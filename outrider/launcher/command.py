@@ -74,7 +74,7 @@ def watched_site(say: Callable[[str], None], log_dir: Path | None = None) -> Ite
     """
     # In memory, because the agent keeps copies of the ranks' states there.
     with tempfile.TemporaryDirectory(prefix="outrider-", dir="/dev/shm") as name:
-        folder = Path(name)
+        folder = Path(name).resolve()
         agent = folder / socket.gethostname() / "agent.sock"
         log = folder / "up.log"
         # With these variables the agent would take the site's own processes for ranks.

@@ -124,6 +124,13 @@ def test_excludes_ranks_of_other_emulated_nodes() -> None:
     assert not belongs_to_node(process(1, OUTRIDER_AGENT=theirs), "n1")
 
 
+@pytest.mark.parametrize("other", ["", "/dev/shm/b/vm/agent.sock"])
+def test_the_agent_of_a_watched_job_leaves_other_jobs_alone(other: str) -> None:
+    own = "/dev/shm/a/vm/agent.sock"
+    assert belongs_to_node(process(1, OUTRIDER_AGENT=own), "vm", own)
+    assert not belongs_to_node(process(1, OUTRIDER_AGENT=other), "vm", own)
+
+
 def test_parses_stat_with_unusual_command_names() -> None:
     tail = " S 77 " + " ".join(["0"] * 17) + " 9999 0"
     assert parse_stat(f"12 (a) b (c){tail}") == ("a) b (c", "S", 77, 9999)
