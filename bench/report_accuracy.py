@@ -45,13 +45,12 @@ def history_seconds(folder: Path) -> tuple[float, float]:
     files = HistoryFiles(folder)
     time = JobTime()
     time.accounts = {one.job: one for one in files.read_accounts()}
-    spells = {one.begin: one for one in (*files.spells(0), *time.open_spells())}.values()
-    trained = [one for one in spells if one.use == "train"]
-    begin, end = min(one.begin for one in trained), max(one.end for one in trained)
+    # In the order of writing, not of their dates: a campaign sets the witnesses' clock.
+    spells = list({one.begin: one for one in (*files.spells(0), *time.open_spells())}.values())
+    trained = [at for at, one in enumerate(spells) if one.use == "train"]
     seconds: Counter[str] = Counter()
-    for spell in spells:
-        if begin <= spell.begin < end:
-            seconds[spell.use] += spell.gpus * (spell.end - spell.begin)
+    for spell in spells[trained[0] : trained[-1] + 1]:
+        seconds[spell.use] += spell.gpus * (spell.end - spell.begin)
     return seconds.total(), seconds["restart"] + seconds["redo"] + seconds["start"]
 
 
