@@ -32,7 +32,7 @@ from collectors.agent.partner_messages import (
     FetchRequest,
 )
 from collectors.agent.partner_sender import CopySender
-from collectors.agent.partner_store import CopyStore, pieces
+from collectors.agent.partner_store import TIDY_SECONDS, CopyStore, pieces
 from collectors.agent.slots import RankIdentity, open_rank_file
 from outrider.sdk import area
 from outrider.sdk.copy_wire import (
@@ -51,8 +51,6 @@ from outrider.wire import UNREADABLE
 #: Connections that have shown a key, and those that have not yet.
 RECEIVERS_MAX: Final = 64
 UNPROVEN_MAX: Final = 128
-#: Interval at which the memory of removed copies is given back.
-_TIDY_SECONDS: Final = 1.0
 
 
 class _ConnectionPool:
@@ -94,7 +92,7 @@ class CopyReceiver:
 
     def run(self) -> None:
         """Receive copies for ever, each connection in a thread."""
-        self._server.settimeout(_TIDY_SECONDS)
+        self._server.settimeout(TIDY_SECONDS)
         while True:
             self._store.remove_old()
             self._store.unmap_removed()

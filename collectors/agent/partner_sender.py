@@ -23,7 +23,7 @@ import msgspec
 
 from collectors.agent.partner import COUNTS_FILE, CopyCounts, PartnerSettings
 from collectors.agent.partner_messages import GO_ON, KEPT, KEY_SECONDS, NOT_KEPT, CopyHeader
-from collectors.agent.partner_store import CopyStore, pieces
+from collectors.agent.partner_store import TIDY_SECONDS, CopyStore, pieces
 from collectors.agent.slots import RankIdentity, open_rank_file
 from collectors.runtime.files import replace_file
 from outrider.config.witness import Member
@@ -48,8 +48,6 @@ SETTLED_SECONDS: Final = 1.0
 RETRY_SECONDS: Final = 1.0
 #: Until a copy has been held, the speed of that is taken to be this. Bytes a second.
 _HOLDING_SPEED: Final = 1e9
-#: Interval at which the memory of removed copies is given back while none is held, seconds.
-_TIDY_SECONDS: Final = 1.0
 
 
 class _Source(NamedTuple):
@@ -145,7 +143,7 @@ class CopySender:
 
     def _hold_if_asked(self) -> None:
         self._store.unmap_removed()
-        if self._asked_to_hold.wait(_TIDY_SECONDS):
+        if self._asked_to_hold.wait(TIDY_SECONDS):
             self.hold_new()
 
     def hold_new(self) -> list[threading.Thread]:

@@ -23,6 +23,8 @@ from outrider.wire import UNREADABLE
 SENDER_PART: Final = 0.6
 #: A copy that was not renewed for this long belongs to a job that has ended.
 KEPT_SECONDS: Final = 1800.0
+#: Longest time between two calls of `CopyStore.unmap_removed`, seconds.
+TIDY_SECONDS: Final = 1.0
 
 
 class _KeptFrom(msgspec.Struct):
