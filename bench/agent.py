@@ -22,7 +22,6 @@ import mmap
 import os
 import shutil
 import signal
-import socket
 import statistics
 import struct
 import subprocess
@@ -42,6 +41,7 @@ from agent_link import measure as measure_link
 from support.emulated_node import EmulatedNode
 from support.fake_witness import AgentClient, FakeWitness
 
+from drills.cluster.ports import free_port
 from outrider.config.security import SecuritySection, write_secret
 from outrider.sdk import progress_page
 
@@ -53,12 +53,6 @@ INSTRUCTIONS = (0, 1)
 SCRAPE_SECONDS = 10.0
 #: What the agent imports beyond `--once`. To compile one would leave garbage in its memory.
 AGENT_MODULES = "collectors.agent.__main__, collectors.agent.service, encodings.idna"
-
-
-def free_port(kind: int = socket.SOCK_STREAM) -> int:
-    with socket.socket(socket.AF_INET, kind) as probe:
-        probe.bind(("127.0.0.1", 0))
-        return int(probe.getsockname()[1])
 
 
 def tree(root: int) -> list[int]:
@@ -255,7 +249,7 @@ class Bench:
         )
         self.folder.joinpath("o.toml").write_text(
             f'[[fleet.nodes]]\nnode = "n1"\naddress = "127.0.0.1"\ngpus = 8\n'
-            f'[agent]\nrun_dir = "{self.folder}/run"\nudp_port = {free_port(socket.SOCK_DGRAM)}\n'
+            f'[agent]\nrun_dir = "{self.folder}/run"\nudp_port = {free_port()}\n'
             f"metrics_port = {self.metrics_port}\n"
             f'[security]\nheartbeat_key_file = "{self.folder}/key"\n'
             f'agent_token_file = "{self.folder}/token"\n'

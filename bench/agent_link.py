@@ -9,7 +9,6 @@ changes in each direction (50).
 import argparse
 import contextlib
 import json
-import socket
 import statistics
 import subprocess
 import sys
@@ -21,6 +20,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
+from drills.cluster.ports import free_ports
 from drills.cluster.settings import free_members, make_secrets, watch_settings
 
 NEAR = "odl0"
@@ -45,12 +45,7 @@ def veth() -> Iterator[bool]:
 
 def write_site(folder: Path) -> tuple[Path, int]:
     """Write the configuration of one node and one witness; return it and its HTTP port."""
-    held = [socket.socket(socket.AF_INET, socket.SOCK_DGRAM), socket.socket()]
-    for one in held:
-        one.bind(("127.0.0.1", 0))
-    udp, page = (one.getsockname()[1] for one in held)
-    for one in held:
-        one.close()
+    udp, page = free_ports(2)
     members = free_members(1)
     make_secrets(folder)
     path = folder / "outrider.toml"

@@ -23,6 +23,7 @@ from aiohttp import web
 from alerts.targets.webhook import WebhookVerificationError, verify
 from alerts.webhook_schema import Data, read_message
 from detectors.witness.chart_data import ROWS_MAX
+from drills.cluster.ports import free_port
 from drills.cluster.settings import free_members, watch_settings
 from drills.demo_past import write_past
 from outrider.config.alerts import AlertsConfig
@@ -74,9 +75,7 @@ refill_spares = true
 def prepare(folder: Path) -> Path:
     """Write the configuration and past of the emulated site into `folder`; return the former."""
     folder.mkdir(parents=True, exist_ok=True)
-    with socket.socket() as probe:
-        probe.bind(("127.0.0.1", 0))
-        port = probe.getsockname()[1]
+    port = free_port()
     nodes = "".join(
         f'\n[[fleet.nodes]]\nnode = "gpu-{index:03}"\naddress = "127.0.0.1"\ngpus = {GPUS}\n'
         f'rack = "r{index // NODES_A_RACK + 1:02}"\n'

@@ -4,7 +4,6 @@ import contextlib
 import gc
 import os
 import shutil
-import socket
 import subprocess
 import time
 import urllib.error
@@ -14,6 +13,8 @@ from pathlib import Path
 
 import pytest
 from hypothesis import HealthCheck, settings
+
+from drills.cluster.ports import free_ports
 
 # How fast examples run depends on the machine, not on the code. A run has the same examples as the
 # one before, so that a failure comes from a change; HYPOTHESIS_PROFILE=explore tries new ones.
@@ -139,12 +140,7 @@ def running_etcd(folder: Path) -> Iterator[str]:
     program = shutil.which("etcd")
     if program is None:
         pytest.skip("etcd is not installed")
-    held = [socket.socket() for _ in range(2)]
-    for one in held:
-        one.bind(("127.0.0.1", 0))
-    client, peer = (f"http://127.0.0.1:{one.getsockname()[1]}" for one in held)
-    for one in held:
-        one.close()
+    client, peer = (f"http://127.0.0.1:{port}" for port in free_ports(2))
     arguments = [
         program,
         "--data-dir",

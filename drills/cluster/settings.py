@@ -3,10 +3,10 @@
 Used by the drill, benches and tests.
 """
 
-import socket
 from collections.abc import Iterable, Sequence
 from pathlib import Path
 
+from drills.cluster.ports import free_port
 from outrider.config.security import (
     SecuritySection,
     credential_lines,
@@ -23,29 +23,13 @@ OWN = {"node-key": "node_key_file", "nodes": "node_credential_file"}
 
 
 def free_members(count: int, address: str = "127.0.0.1") -> tuple[Member, ...]:
-    """Return witnesses w1, w2, .. with free ports of `address`.
-
-    All sockets stay open until every port is known, so that no port is used twice.
-    """
-    sockets = [
-        (socket.socket(), socket.socket(socket.AF_INET, socket.SOCK_DGRAM)) for _ in range(count)
-    ]
-    for pair in sockets:
-        for one in pair:
-            one.bind((address, 0))
-    members = tuple(
+    """Return witnesses w1, w2, .. at `address`, with free ports."""
+    return tuple(
         Member(
-            name=f"w{number}",
-            address=address,
-            http_port=stream.getsockname()[1],
-            heartbeat_port=datagrams.getsockname()[1],
+            name=f"w{number}", address=address, http_port=free_port(), heartbeat_port=free_port()
         )
-        for number, (stream, datagrams) in enumerate(sockets, 1)
+        for number in range(1, count + 1)
     )
-    for pair in sockets:
-        for one in pair:
-            one.close()
-    return members
 
 
 def make_secrets(folder: Path, nodes: Iterable[str] = ()) -> None:

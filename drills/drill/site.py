@@ -4,12 +4,12 @@ import base64
 import os
 import secrets
 import shutil
-import socket
 import tempfile
 from dataclasses import dataclass, field
 from pathlib import Path
 
 from drills.cluster.network import Loopback, Namespaces
+from drills.cluster.ports import free_port
 from drills.cluster.settings import make_secrets, watch_settings
 from outrider.config.witness import Member
 
@@ -94,24 +94,14 @@ class Site:
         return self.folder / "snapshots"
 
     def _port_names(self) -> list[str]:
-        """Return what needs a port. Names with `heartbeat` or `relay` are of UDP."""
+        """Return what needs a port."""
         return ["launchers", "webhooks", "copies"] + [
             f"{kind}-{witness}" for witness in WITNESSES for kind in ("http", "heartbeat", "relay")
         ]
 
     def _choose_ports(self) -> None:
-        """Choose free ports; all sockets stay open until every port is known."""
-        sockets = []
-        for name in self._port_names():
-            kind = (
-                socket.SOCK_DGRAM if name.startswith(("heartbeat", "relay")) else socket.SOCK_STREAM
-            )
-            one = socket.socket(socket.AF_INET, kind)
-            one.bind((self.network.hub_address(), 0))
-            self.ports[name] = one.getsockname()[1]
-            sockets.append(one)
-        for one in sockets:
-            one.close()
+        """Give a free port to each thing that needs one."""
+        self.ports.update((name, free_port()) for name in self._port_names())
 
     def _members(self, relay_ports: dict[str, int]) -> list[Member]:
         """Return the witnesses. `relay_ports`: witness -> port for heartbeats, if not its own."""

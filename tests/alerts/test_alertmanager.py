@@ -3,7 +3,6 @@
 import asyncio
 import itertools
 import shutil
-import socket
 import subprocess
 import time
 from collections.abc import AsyncIterator
@@ -22,6 +21,7 @@ from alerts.rules.alertmanager_config import configuration
 from alerts.rules.prometheus import rule_file
 from alerts.rules.yaml import dump
 from alerts.targets.alertmanager import AlertmanagerSender
+from drills.cluster.ports import free_port
 from outrider.catalogue import FAULTS
 from outrider.config.alerts import AlertsConfig, Receiver
 from outrider.config.targets import AlertmanagerTarget
@@ -62,12 +62,6 @@ async def write(
 ) -> None:
     writes = tuple(incident_write(one, line or {"event": one["state"]}) for one in pictures)
     await leader.commit(incidents=writes)
-
-
-def free_port() -> int:
-    with socket.socket() as found:
-        found.bind(("127.0.0.1", 0))
-        return found.getsockname()[1]
 
 
 class Pager:

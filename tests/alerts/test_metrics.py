@@ -2,7 +2,6 @@
 
 import asyncio
 import re
-import socket
 import time
 import zlib
 from collections.abc import AsyncIterator
@@ -14,16 +13,14 @@ from fakes import Leader, row
 from alerts.deliverer import DelivererMetrics
 from detectors.witness.api import server
 from detectors.witness.ledger.protocol import LedgerError
+from drills.cluster.ports import free_port
 from outrider.config.alerts import AlertsConfig
 from outrider.errors import InputError
-from outrider.linux import free_ports
 from outrider.metrics import METRICS
 
 
 async def test_exposes_attempts_breakers_and_rows(leader: Leader) -> None:
-    with socket.socket() as probe:
-        probe.bind(("127.0.0.1", 0))
-        port = probe.getsockname()[1]
+    port = free_port()
     metrics = DelivererMetrics()
     metrics.attempt("t1", "accepted", 0.02)
     metrics.breaker("t1", True)
@@ -46,9 +43,7 @@ async def test_exposes_attempts_breakers_and_rows(leader: Leader) -> None:
 
 @pytest.mark.parametrize(("token", "status"), [("good", 200), ("bad", 401), ("", 401)])
 async def test_requires_viewer_token(leader: Leader, token: str, status: int) -> None:
-    with socket.socket() as probe:
-        probe.bind(("127.0.0.1", 0))
-        port = probe.getsockname()[1]
+    port = free_port()
     page = DelivererMetrics().serve(AlertsConfig(metrics_port=port), leader.ledger, ("good",))
     headers = {"Authorization": f"Bearer {token}"}
     async with (
@@ -79,7 +74,7 @@ async def test_omits_rows_while_ledger_is_unreachable(
 
 @pytest.fixture
 async def port(leader: Leader) -> AsyncIterator[int]:
-    (free,) = free_ports(1)
+    free = free_port()
     async with DelivererMetrics().serve(AlertsConfig(metrics_port=free), leader.ledger, ("good",)):
         yield free
 

@@ -17,10 +17,11 @@ import pytest
 from aiohttp import web
 from click.testing import CliRunner
 from fakes import until
-from test_alertmanager import Pager, free_port
+from test_alertmanager import Pager
 
 from alerts.commands import rules
 from detectors.witness.up import write_starter
+from drills.cluster.ports import free_port
 
 ROOT = Path(__file__).parents[2]
 PAGE = ROOT / "docs/how-to/alerting.md"

@@ -16,6 +16,7 @@ from tls_files import Caller, Heard, authority, serial_of, signed
 
 from alerts.deliverer import DelivererMetrics
 from detectors.witness.service import Witness
+from drills.cluster.ports import free_port
 from outrider import tls
 from outrider.config.alerts import AlertsConfig
 from outrider.config.security import read_secrets, write_secret
@@ -55,13 +56,6 @@ class Pairs:
 @pytest.fixture
 def pairs(tmp_path: Path) -> Pairs:
     return Pairs(tmp_path)
-
-
-def free_port() -> int:
-    with socket.socket() as probe:
-        probe.bind(("127.0.0.1", 0))
-        port: int = probe.getsockname()[1]
-        return port
 
 
 @contextlib.asynccontextmanager

@@ -1,9 +1,6 @@
 """Real torchrun on three simulated hosts: one is lost, and a spare takes over its slot."""
 
-import contextlib
 import importlib.util
-import os
-import socket
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -14,6 +11,7 @@ from fakes import until
 
 from alerts.schedulers.hosts import HostsScheduler
 from alerts.webhook_schema import Data
+from drills.cluster.ports import free_ports
 from outrider.config.targets import HostsTarget
 from outrider.incidents import Replace, ResultDetail
 
@@ -59,19 +57,6 @@ time.sleep(300)
 """
 
 
-def free_ports(count: int) -> int:
-    """Return the first of consecutive free ports below the ephemeral range."""
-    for first in range(20_000 + os.getpid() % 1_000 * 8, 32_000, count):
-        with contextlib.ExitStack() as held:
-            try:
-                for port in range(first, first + count):
-                    held.enter_context(socket.create_server(("127.0.0.1", port)))
-            except OSError:
-                continue
-            return first
-    raise AssertionError("no ports")
-
-
 @pytest.fixture
 def hosts(tmp_path: Path) -> Iterator[Path]:
     if importlib.util.find_spec("torch") is None:
@@ -102,7 +87,7 @@ async def test_spare_takes_slot_of_lost_host_with_same_ranks(hosts: Path) -> Non
         name="hosts",
         jobs={"llm": ("h1", "h2", "h3")},
         state_dir=str(hosts / "state"),
-        master_port=free_ports(8),
+        master_port=free_ports(8)[0],
         master_ports=8,
         start=(
             *command,

@@ -2,7 +2,6 @@
 
 import os
 import signal
-import socket
 import subprocess
 import sys
 from pathlib import Path
@@ -10,6 +9,7 @@ from pathlib import Path
 from support.emulated_node import EmulatedNode
 from support.fake_witness import FakeWitness
 
+from drills.cluster.ports import free_port
 from outrider.config.security import SecuritySection, write_secret
 
 
@@ -30,8 +30,8 @@ class Site:
             FakeWitness(security.heartbeat_keys(), security.agent_tokens()[0])
             for _ in range(witnesses)
         ]
-        self.udp_port = free_port(socket.SOCK_DGRAM)
-        self.metrics_port = free_port(socket.SOCK_STREAM)
+        self.udp_port = free_port()
+        self.metrics_port = free_port()
         self.config = folder / "outrider.toml"
         members = "".join(
             f'[[witness.members]]\nname = "w{number}"\nhttp_port = {witness.http_port}\n'
@@ -83,9 +83,3 @@ class Site:
             witness.close()
         if self.node is not None:
             self.node.close()
-
-
-def free_port(kind: int) -> int:
-    with socket.socket(socket.AF_INET, kind) as probe:
-        probe.bind(("127.0.0.1", 0))
-        return probe.getsockname()[1]

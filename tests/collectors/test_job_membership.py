@@ -2,7 +2,6 @@
 
 import os
 import signal
-import socket
 import subprocess
 import sys
 import time
@@ -15,6 +14,7 @@ import pytest
 from collectors.processes import Process, Processes, identify_rank, pod_uid, select_ranks
 from collectors.runtime.types import CallTracker, CollectorContext, LocalRank, RankUpdate, Readings
 from detectors.witness.job_membership import JobAssembler
+from drills.cluster.ports import free_port
 from outrider.config.collectors import CollectorsSection
 from outrider.rank_environment import (
     kubernetes_name,
@@ -251,8 +251,7 @@ class Torchrun:
     def __init__(self, folder: Path) -> None:
         script = folder / "worker.py"
         script.write_text(WORKER)
-        with socket.create_server(("127.0.0.1", 0)) as probe:
-            port = probe.getsockname()[1]
+        port = free_port()
         self.agents = []
         self.name = f"outrider-test-{port}"
         for node in ("n1", "n2"):

@@ -6,7 +6,6 @@ one ledger.
 
 import asyncio
 import json
-import socket
 import threading
 import time
 from collections.abc import Coroutine
@@ -27,6 +26,7 @@ from detectors.witness.ledger.sqlite import SqliteLedger
 from detectors.witness.metrics import Histograms, Metrics
 from detectors.witness.recent_state import RecentState
 from detectors.witness.views import SiteStatus, Training, WitnessStatus, read_leader_state
+from drills.cluster.ports import free_port
 from outrider.clock import SystemClock
 from outrider.config.console import ConsoleSection
 from outrider.config.ledger import LedgerSection
@@ -158,13 +158,10 @@ class ConsoleSite:
 
     def __init__(self, folder: Path, fleet: Fleet, witnesses: int = 1) -> None:
         self.folder, self.fleet = folder, fleet
-        held = [socket.create_server(("127.0.0.1", 0)) for _ in range(witnesses)]
         members = tuple(
-            Member(name=f"w{place + 1}", http_port=one.getsockname()[1], heartbeat_port=9)
-            for place, one in enumerate(held)
+            Member(name=f"w{place + 1}", http_port=free_port(), heartbeat_port=9)
+            for place in range(witnesses)
         )
-        for one in held:
-            one.close()
         self.section = WitnessSection(members=members, shared_vantage_ok=True)
         self.urls = [member.url for member in members]
         self.sights = [RecentState(fleet, SystemClock()) for _ in members]

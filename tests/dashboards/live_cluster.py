@@ -19,10 +19,11 @@ from typing import Any
 import msgspec
 from grafana_panels import filled
 from prometheus_site import PrometheusSite as Prometheus
-from prometheus_site import configure, free_port, prometheus, targets_of, with_numbers
+from prometheus_site import configure, prometheus, targets_of, with_numbers
 from support.emulated_node import EmulatedNode
 
 from drills.cluster.network import Loopback
+from drills.cluster.ports import free_port
 from drills.drill.cluster import DrillCluster
 from drills.drill.processes import until
 from drills.drill.single_faults import wait_for_step

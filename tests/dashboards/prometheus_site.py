@@ -3,7 +3,6 @@
 import http.server
 import json
 import shutil
-import socket
 import subprocess
 import threading
 import time
@@ -36,6 +35,7 @@ from detectors.witness.metrics import (
 from detectors.witness.node_states import NodeStates
 from detectors.witness.recent_state import RecentState
 from detectors.witness.views import JobStatus, read_leader_state
+from drills.cluster.ports import free_port
 from outrider.clock import SystemClock
 from outrider.config.alerts import AlertsConfig
 from outrider.config.policy import Policy
@@ -326,12 +326,6 @@ def _serve(address: str, port: int, page: Callable[[], bytes]) -> http.server.Th
     server = http.server.ThreadingHTTPServer((address, port), Handler)
     threading.Thread(target=server.serve_forever, daemon=True).start()
     return server
-
-
-def free_port() -> int:
-    with socket.socket() as one:
-        one.bind(("127.0.0.1", 0))
-        return int(one.getsockname()[1])
 
 
 @contextmanager

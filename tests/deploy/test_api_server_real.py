@@ -17,7 +17,6 @@ from typing import Any
 
 import msgspec
 import pytest
-from support.slurm_cluster import free_ports
 
 from alerts.registry import make_senders
 from alerts.schedulers.base import SchedulerError
@@ -29,6 +28,7 @@ from detectors.witness.api.client import Client
 from detectors.witness.ledger import make_ledger
 from detectors.witness.ledger.protocol import OutboxRow
 from detectors.witness.service import Witness
+from drills.cluster.ports import free_port
 from drills.cluster.settings import free_members, make_secrets, watch_settings
 from outrider import pod_api
 from outrider.config.alerts import AlertsConfig
@@ -59,7 +59,7 @@ GROUP = "janitor.dgxc.nvidia.com"
 class ApiServer:
     def __init__(self, folder: Path) -> None:
         self.folder = folder
-        (self.port,) = free_ports(1)
+        self.port = free_port()
         self.target = KubernetesTarget(
             name="k",
             url=f"https://127.0.0.1:{self.port}",

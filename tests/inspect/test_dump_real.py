@@ -13,16 +13,15 @@ from detectors.core.collective_waits import head_of_chain
 from detectors.inspect.context import make_context
 from detectors.inspect.kinds import analyzer_of
 from detectors.inspect.sources import Source
+from drills.cluster.ports import free_port
 from outrider.parsers.flight import make_dump, read_pickle
 
 SCRIPT = """
-import os, socket, sys, time
+import os, sys, time
 from datetime import timedelta
 folder = sys.argv[1]
-with socket.socket() as free:
-    free.bind(("127.0.0.1", 0))
-    os.environ.update(MASTER_ADDR="127.0.0.1", MASTER_PORT=str(free.getsockname()[1]))
-    os.environ.update(WORLD_SIZE="4", GLOO_SOCKET_IFNAME="lo")
+os.environ.update(MASTER_ADDR="127.0.0.1", MASTER_PORT=sys.argv[2])
+os.environ.update(WORLD_SIZE="4", GLOO_SOCKET_IFNAME="lo")
 import torch
 import torch.distributed as dist
 torch.set_num_threads(1)
@@ -53,7 +52,9 @@ for child in children:
 @pytest.mark.real
 @pytest.mark.skipif(find_spec("torch") is None, reason="torch is not installed")
 def test_flight_records_of_real_pytorch_name_the_late_rank(tmp_path: Path) -> None:
-    subprocess.run([sys.executable, "-c", SCRIPT, str(tmp_path)], check=True, timeout=120)
+    subprocess.run(
+        [sys.executable, "-c", SCRIPT, str(tmp_path), str(free_port())], check=True, timeout=120
+    )
     sources = [Source(path, file=str(path)) for path in sorted(tmp_path.glob("trace_rank_*"))]
     found = analyzer_of("dump")(sources, make_context(json.loads('{"job": "j1"}')))
     assert [(one.fault, one.subject.rank, one.response) for one in found] == [

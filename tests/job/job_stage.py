@@ -6,12 +6,13 @@ standard output.
 
 import json
 import os
-import socket
 import subprocess
 import sys
 import traceback
 from pathlib import Path
 from typing import Any
+
+from drills.cluster.ports import free_port
 
 WORLD = 4
 STEPS = 30
@@ -43,7 +44,7 @@ class Stage:
         common = {
             "WORLD_SIZE": WORLD,
             "MASTER_ADDR": "127.0.0.1",
-            "MASTER_PORT": _free_port(),
+            "MASTER_PORT": free_port(),
             "DRILL_STEPS": STEPS,
             "DRILL_BATCH": BATCH,
             "DRILL_PACE": 0.15,  # so that a fault finds the job running
@@ -114,12 +115,6 @@ class Stage:
         ]
         entries = [[json.loads(line) for line in text.splitlines()] for text in texts]
         return [{entry["step"] for entry in one if "loss" in entry} for one in entries]
-
-
-def _free_port() -> int:
-    with socket.socket() as one:
-        one.bind(("127.0.0.1", 0))
-        return int(one.getsockname()[1])
 
 
 def _serve() -> None:

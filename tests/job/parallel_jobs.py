@@ -8,7 +8,6 @@ lengths), `fsdp1`, `fsdp2`, `tensor` (parallelize_module), `pipeline` (two stage
 
 import json
 import os
-import socket
 import sys
 import time
 import traceback
@@ -19,6 +18,7 @@ import torch.distributed as dist
 from torch import nn
 
 import outrider
+from drills.cluster.ports import free_port
 from drills.job import preload
 from outrider.sdk.settings import Limits, RankIdentity, RunOptions
 
@@ -209,12 +209,6 @@ def wait(pids, seconds=60.0):
                 codes[pid] = None
         time.sleep(0.01)
     return [codes[pid] for pid in pids]
-
-
-def free_port():
-    with socket.socket() as one:
-        one.bind(("127.0.0.1", 0))
-        return one.getsockname()[1]
 
 
 def run_starts(kind, starts, folder, agent):

@@ -3,7 +3,6 @@
 import json
 import os
 import signal
-import socket
 import subprocess
 import sys
 import time
@@ -13,6 +12,7 @@ from typing import Any
 
 import pytest
 
+from drills.cluster.ports import free_port
 from drills.cluster.settings import free_members, make_secrets, watch_settings
 
 pytestmark = pytest.mark.real
@@ -29,12 +29,6 @@ while True:
     with run.step():
         time.sleep(0.05)
 """
-
-
-def free(kind: int = socket.SOCK_STREAM) -> int:
-    with socket.socket(socket.AF_INET, kind) as one:
-        one.bind(("127.0.0.1", 0))
-        return int(one.getsockname()[1])
 
 
 class Cluster:
@@ -62,7 +56,7 @@ gpus = 2
 {watch_settings(folder, members, "lease_seconds = 1.0", own_credentials=True)}
 [agent]
 run_dir = "{folder}/run"
-udp_port = {free(socket.SOCK_DGRAM)}
+udp_port = {free_port()}
 metrics_port = 0
 heartbeat_seconds = 0.2
 collect = false
@@ -156,7 +150,7 @@ def begin(
     Returns:
         The job's name, and all other names that it could have.
     """
-    script, port = str(cluster.folder / "train.py"), str(free())
+    script, port = str(cluster.folder / "train.py"), str(free_port())
     common = {"OUT": str(cluster.out), "OMP_NUM_THREADS": "1", **job}
     run = f"run{port}"
     for number, node in enumerate(("n1", "n2")):

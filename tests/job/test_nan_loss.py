@@ -2,7 +2,6 @@
 
 import json
 import os
-import socket
 import subprocess
 import sys
 import time
@@ -12,6 +11,7 @@ from typing import Any
 
 import pytest
 
+from drills.cluster.ports import free_port
 from drills.cluster.settings import free_members, watch_settings
 
 pytestmark = pytest.mark.real
@@ -42,9 +42,7 @@ class Site:
     def __init__(self, folder: Path) -> None:
         self.folder, self.bad = folder, folder / "bad"
         self._processes: list[subprocess.Popen[bytes]] = []
-        with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as one:
-            one.bind(("127.0.0.1", 0))
-            port = one.getsockname()[1]
+        port = free_port()
         (folder / "site.toml").write_text(f"""
 [site]
 mode = "act"

@@ -9,7 +9,9 @@ from collections.abc import Callable
 from pathlib import Path
 
 import pytest
-from support.slurm_cluster import SlurmCluster, free_ports
+from support.slurm_cluster import SlurmCluster
+
+from drills.cluster.ports import free_port
 
 pytestmark = pytest.mark.real
 
@@ -43,7 +45,7 @@ def test_used_spare_is_replaced_by_a_node_from_the_queue(tmp_path: Path) -> None
             settings = (
                 f"PATH={Path(sys.executable).parent}:$PATH\n"
                 "trap 'echo $? > code; mv code status' EXIT\n"
-                f"export PET_RDZV_ENDPOINT=127.0.0.1:{free_ports(1)[0]}"
+                f"export PET_RDZV_ENDPOINT=127.0.0.1:{free_port()}"
             )
             script = tmp_path / "run.sbatch"
             script.write_text(

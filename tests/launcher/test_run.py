@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from outrider.linux import free_ports
+from drills.cluster.ports import free_port
 from tests.support.launchers import SECONDS, Start, end, is_open, until
 
 pytestmark = pytest.mark.real
@@ -115,9 +115,7 @@ def test_spare_replaces_a_lost_launcher(start: Start, tmp_path: Path) -> None:
             time.sleep(60)
         print("rank", os.environ["RANK"], "of", os.environ["WORLD_SIZE"])
     """
-    with socket.socket() as probe:
-        probe.bind(("127.0.0.1", 0))
-        port = probe.getsockname()[1]
+    port = free_port()
     common = ("--nnodes=3", "--spares=1", f"--rdzv-endpoint=127.0.0.1:{port}")
     quick = ("--shutdown-timeout", "0.1", "--max-restarts=3")
     launchers = []
@@ -163,9 +161,7 @@ def test_a_repaired_first_node_joins_again_as_a_spare(start: Start, tmp_path: Pa
         pathlib.Path("started-{OUTRIDER_ATTEMPT}-{RANK}".format(**os.environ)).touch()
         time.sleep(0 if os.environ["OUTRIDER_ATTEMPT"] == "3" else 60)
     """
-    with socket.socket() as probe:
-        probe.bind(("127.0.0.1", 0))
-        port = probe.getsockname()[1]
+    port = free_port()
     common = ("--nnodes=2", f"--rdzv-endpoint=127.0.0.1:{port}", "--shutdown-timeout=0.1")
 
     def node(number: int) -> subprocess.Popen[str]:
@@ -265,7 +261,7 @@ def test_stalled_coordinator_costs_no_restart(start: Start, tmp_path: Path, spar
         while not os.path.exists("end"):
             time.sleep(0.1)
     """
-    (port,) = free_ports(1)
+    port = free_port()
     common = (f"--nnodes={2 + spares}", f"--spares={spares}", "--master-addr=127.0.0.1")
     launchers = []
     for number in range(2 + spares):
@@ -334,7 +330,7 @@ def test_trainer_below_a_shell_saves_on_sigterm(start: Start) -> None:
 
 
 def test_a_connection_that_is_open_at_the_end_leaves_no_traceback(start: Start) -> None:
-    (port,) = free_ports(1)
+    port = free_port()
     process = start("print('ready', flush=True); input()", f"--rdzv-endpoint=127.0.0.1:{port}")
     assert "ready" in process.stdout.readline()
     with socket.create_connection(("127.0.0.1", port)):

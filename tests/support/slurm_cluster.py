@@ -12,6 +12,7 @@ from pathlib import Path
 
 import pytest
 
+from drills.cluster.ports import free_ports
 from drills.drill.slurm import slurm_major_version, write_slurm_files
 
 PROGRAMS = ("slurmctld", "slurmd", "slurmrestd", "scontrol", "sbatch", "munged")
@@ -28,20 +29,6 @@ KillWait=2
 NodeName=gpu[0-{last_node}] NodeHostname={host} NodeAddr=127.0.0.1 Port=[{first}-{last}] \
     CPUs=2 CoresPerSocket=2 RealMemory=1000 State=UNKNOWN
 """
-
-
-def free_ports(count: int) -> list[int]:
-    """Return consecutive free ports."""
-    for _ in range(50):
-        first = 20000 + secrets.randbelow(9000)
-        with contextlib.ExitStack() as stack:
-            try:
-                for port in range(first, first + count):
-                    stack.enter_context(socket.socket()).bind(("127.0.0.1", port))
-            except OSError:
-                continue
-            return list(range(first, first + count))
-    raise OSError("no free ports")
 
 
 class SlurmCluster:

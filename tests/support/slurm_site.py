@@ -9,7 +9,6 @@ import os
 import secrets
 import shutil
 import signal
-import socket
 import subprocess
 import sys
 import time
@@ -22,6 +21,7 @@ import pytest
 from support.slurm_cluster import SlurmCluster
 
 from detectors.witness.views import IncidentView, StatusView, read_view
+from drills.cluster.ports import free_port
 from drills.cluster.settings import free_members, make_secrets, watch_settings
 
 REPOSITORY = Path(__file__).parents[2]
@@ -95,9 +95,7 @@ class SlurmSite:
         self.until(lambda: all(self.socket_of(node).exists() for node in self.nodes), 60)
 
     def _toml(self) -> str:
-        with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe:
-            probe.bind(("127.0.0.1", 0))
-            port = probe.getsockname()[1]
+        port = free_port()
         fleet = "".join(
             f'[[fleet.nodes]]\nnode = "{node}"\nrack = "r{min(index, 3)}"\n'
             f'address = "{self.address(index)}"\n'

@@ -6,6 +6,7 @@ import pytest
 
 from detectors.witness import up
 from detectors.witness.service import FORGED_SECONDS, HeartbeatReceiver, Witness
+from drills.cluster.ports import free_port, free_ports
 from outrider.clock import ManualClock
 from outrider.config.security import SecuritySection
 from outrider.config.site import Config
@@ -49,22 +50,12 @@ def test_up_reports_a_port_in_use_before_it_starts_anything(
     key: str, kind: socket.SocketKind
 ) -> None:
     """Witnesses of another `outrider up` would be taken for ours."""
-    with (
-        socket.socket(socket.AF_INET, kind) as other,
-        socket.socket() as free,
-        socket.socket(type=socket.SOCK_DGRAM) as quiet,
-    ):
-        for one in (other, free, quiet):
-            one.bind(("127.0.0.1", 0))
+    ports = {"http_port": free_port(), "heartbeat_port": free_port()}
+    port = ports[key]
+    with socket.socket(socket.AF_INET, kind) as other:
+        other.bind(("127.0.0.1", port))
         if kind is socket.SOCK_STREAM:
             other.listen()
-        port = other.getsockname()[1]
-        ports = {
-            "http_port": free.getsockname()[1],
-            "heartbeat_port": quiet.getsockname()[1],
-            key: port,
-        }
-        (free if key == "heartbeat_port" else quiet).close()
         config = Config(
             {
                 "witness": WitnessSection(members=(Member(name="w1", **ports),)),
@@ -80,17 +71,7 @@ def test_up_reports_a_port_in_use_before_it_starts_anything(
 
 
 def test_up_refuses_two_witnesses_on_one_port() -> None:
-    with (
-        socket.socket() as one,
-        socket.socket(type=socket.SOCK_DGRAM) as two,
-        socket.socket(type=socket.SOCK_DGRAM) as three,
-    ):
-        for each in (one, two, three):
-            each.bind(("127.0.0.1", 0))
-        http, heartbeat_ports = (
-            one.getsockname()[1],
-            [each.getsockname()[1] for each in (two, three)],
-        )
+    http, *heartbeat_ports = free_ports(3)
     members = tuple(
         Member(name=f"w{place}", http_port=http, heartbeat_port=beat)
         for place, beat in enumerate(heartbeat_ports)

@@ -19,6 +19,7 @@ from detectors.witness.doctor import (
     check_snapshot_folder,
 )
 from detectors.witness.up import write_starter
+from drills.cluster.ports import free_port
 from outrider.config.agent import AgentSection
 from outrider.config.alerts import AlertsConfig
 from outrider.config.fleet import FleetSection, NodeEntry
@@ -33,10 +34,7 @@ from outrider.credentials import EVERY_NODE, NodeKeys
 
 @pytest.fixture
 def closed_port() -> int:
-    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as one:
-        one.bind(("127.0.0.1", 0))
-        port: int = one.getsockname()[1]
-        return port
+    return free_port()
 
 
 @pytest.fixture

@@ -16,30 +16,17 @@ import pytest
 from detectors.witness.api.client import Client
 from detectors.witness.journal import merge
 from detectors.witness.up import write_starter
+from drills.cluster.ports import free_ports
 from drills.cluster.settings import watch_settings
 from outrider.config.security import SecuritySection
 from outrider.config.site import SiteSection, read_config
 from outrider.config.witness import Member, WitnessSection
 from outrider.errors import InputError, OutriderError
-from outrider.linux import free_ports
 from outrider.signals import Signal, encode_batch
 from outrider.wire import SENT_HEADER, Heartbeat, pack_heartbeat, signal_id
 
 pytestmark = pytest.mark.real
 SHELL = [sys.executable, "-m", "outrider.cli.shell"]
-
-
-def three_free_ports() -> int:
-    """Return the first of three free ports in a row."""
-    while True:
-        (first,) = free_ports(1)
-        try:
-            for port in range(first, first + 3):
-                with socket.socket() as one:
-                    one.bind(("127.0.0.1", port))
-        except OSError:
-            continue
-        return first
 
 
 def write_site(folder: Path, ports: list[int], ledger: str = "") -> Path:
@@ -271,7 +258,7 @@ async def test_up_writes_a_configuration_if_there_is_none(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr("detectors.witness.up.HTTP_PORT", three_free_ports())
+    monkeypatch.setattr("detectors.witness.up.HTTP_PORT", free_ports(3)[0])
     write_starter(tmp_path / "outrider.toml")
     config = read_config(tmp_path / "outrider.toml")
     assert [member.name for member in config.get(WitnessSection).members] == ["w1", "w2", "w3"]

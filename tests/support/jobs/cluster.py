@@ -3,14 +3,12 @@
 The witness is a fake that gives the order for a snapshot: the drill covers detection.
 """
 
-import contextlib
 import itertools
 import multiprocessing
 import random
 import re
 import shlex
 import shutil
-import socket
 import subprocess
 import sys
 import tempfile
@@ -21,6 +19,7 @@ from typing import NamedTuple
 from support.fake_witness import FakeWitness
 from support.jobs.rank import run_rank
 
+from drills.cluster.ports import free_port
 from outrider.config.security import SecuritySection, write_secret
 from outrider.sdk.area import CopyArea
 from outrider.snapshots import raise_fence, replicas
@@ -99,14 +98,6 @@ def until(condition, seconds=SECONDS):
     while not (found := condition()) and time.monotonic() < deadline:
         time.sleep(0.02)
     return found
-
-
-def free_port():
-    """Return one below those that the kernel hands out: it must still be free in a minute."""
-    while True:
-        port = random.SystemRandom().randrange(12_000, 20_000)
-        with contextlib.suppress(OSError), socket.create_server(("127.0.0.1", port)):
-            return port
 
 
 def _setup_of(kind):
