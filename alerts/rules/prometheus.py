@@ -5,7 +5,7 @@ The alerts for fault classes are a backup. Confirmed incidents are posted to Ale
 still fires.
 
 The rules' unit tests are in promtool's format. For each fault class: its alert fires, does not fire
-on jitter, and resolves.
+on jitter or for an incident that is only shown, and resolves.
 """
 
 from typing import Final
@@ -27,6 +27,8 @@ from outrider.wire import JsonObject
 FOR: Final = {"critical": "1m", "warning": "2m", "info": "5m"}
 #: Labels that identify an alert. `response` is not one, as it may change during the incident.
 SUBJECT_LABELS: Final = ("node", "gpu", "nic", "switch", "job")
+#: Responses of incidents that are only counted or shown.
+QUIET: Final = ("ignore", "watch")
 #: Label `source` of the alerts from these rules.
 SOURCE: Final = "rules"
 #: Always fires. If an external service stops receiving it, alerting is broken.
@@ -55,9 +57,13 @@ _LABELS: Final = {
 
 
 def fault_expression(key: str) -> str:
-    """Return an expression that is true while any witness reports an open incident."""
+    """Return an expression that is true while any witness reports an open incident.
+
+    One that is only shown does not count, unless its class is `info`, which wakes nobody.
+    """
     labels = ", ".join(SUBJECT_LABELS)
-    return f'max by ({labels}) (outrider_incident_open{{fault="{key}"}}) > 0'
+    loud = "" if FAULTS[key].severity == "info" else f',response!~"{"|".join(QUIET)}"'
+    return f'max by ({labels}) (outrider_incident_open{{fault="{key}"{loud}}}) > 0'
 
 
 def runbook_url(fault: str, settings: AlertsConfig) -> str:
@@ -95,8 +101,8 @@ def fault_rule(entry: FaultClass, site: str, settings: AlertsConfig) -> JsonObje
         "labels": labels,
         "annotations": {
             "summary": f"{entry.summary}{where}",
-            "description": f"Outrider confirmed {entry.key}. Response: {entry.response}."
-            f" Repair: {entry.repair}. Evidence and actions: `outrider incidents`.",
+            "description": f"Outrider confirmed {entry.key}. Repair: {entry.repair}."
+            " Response, evidence and actions: `outrider incidents`.",
             **_runbook(entry.key, settings),
         },
     }
@@ -297,11 +303,11 @@ def _labels(entry: FaultClass) -> dict[str, str]:
     return {key: _SUBJECTS[key] for key in _LABELS[entry.key.partition(".")[0]]}
 
 
-def _series(entry: FaultClass) -> str:
+def _series(entry: FaultClass, response: str = "page") -> str:
     labels = {
         "fault": entry.key,
         "culprit": entry.culprit,
-        "response": entry.response,
+        "response": response,
         "instance": "w1",
         **_labels(entry),
     }
@@ -350,7 +356,7 @@ def _expected(entry: FaultClass, site: str, settings: AlertsConfig) -> JsonObjec
 
 
 def _jitter() -> JsonObject:
-    """Suspect and refute each class, and open it twice for one scrape: nothing fires."""
+    """Suspect and refute each class, open it twice for one scrape, and only show it: none fires."""
     series = []
     checks = []
     for entry in FAULTS.values():
@@ -359,6 +365,8 @@ def _jitter() -> JsonObject:
             {"series": suspected, "values": "0+1x20"},
             {"series": _series(entry), "values": "_x4 1 stale _x8 1 stale"},
         ]
+        if entry.severity != "info":
+            series.append({"series": _series(entry, "watch"), "values": "1x20"})
         checks += [
             {"eval_time": f"{second}s", "alertname": alert_name(entry.key), "exp_alerts": []}
             for second in (60, 75, 120, 210, 225, 270)

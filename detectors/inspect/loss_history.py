@@ -40,7 +40,7 @@ def analyze(sources: Sequence[Source], context: Context) -> list[Finding]:
 
 
 def _judge(name: str, points: list[Point], source: Source, context: Context) -> list[Finding]:
-    figures = Figures(context)
+    figures = Figures(context, "history")
     for point in points:
         figures.step(_record(point), point.line, source.file)
     prefix = f"Run {name}: " if name else ""

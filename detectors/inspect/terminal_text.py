@@ -93,7 +93,10 @@ def _certainty(one: Finding) -> str:
 
 def _action(one: Finding) -> str:
     """Return what an operator does first."""
-    if one.state == "resolved" or one.response in ("ignore", "watch"):
+    is_quiet = one.response in ("ignore", "watch")
+    if one.state == "open" and is_quiet and one.fault.startswith("job.loss") and one.next_steps:
+        return one.next_steps[0]
+    if one.state == "resolved" or is_quiet:
         return "Nothing. Look again if it happens more often."
     repair = _advice(one) or REPAIRS[one.repair]
     if one.culprit in _PARTS and one.response in _FIRST:

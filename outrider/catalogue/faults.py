@@ -40,6 +40,8 @@ class FaultClass:
 
     Attributes:
         decisive: whether one clear signal confirms the fault, without evidence from another layer.
+        proof: what confirms it, where `decisive` does not say that.
+        other_responses: when the response is another one than `response`.
         witnesses: kinds of signals that indicate the fault, and how strongly: `decisive` (alone
             sufficient), `strong` (with another layer), `weak` (supporting only).
         restart_helps: whether a job is restarted after a rank has ended with a message of this
@@ -59,6 +61,8 @@ class FaultClass:
     decisive: bool
     summary: str
     meaning: str = ""
+    proof: str = ""
+    other_responses: str = ""
     restart_helps: bool = True
     witnesses: dict[str, Strength] = field(default_factory=dict)
     advice: tuple[str, ...] = ()

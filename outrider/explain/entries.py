@@ -69,6 +69,8 @@ class Explanation(TypedDict):
     decisive: bool
     response: Response
     repair: Repair
+    proof: NotRequired[str]
+    other_responses: NotRequired[str]
     role: NotRequired[str]
     scope: NotRequired[str]
     layer: NotRequired[str]
@@ -135,6 +137,8 @@ def explain_fault(key: str) -> Explanation:
         "response": entry.response,
         "repair": entry.repair,
         "severity": entry.severity,
+        "proof": entry.proof,
+        "other_responses": entry.other_responses,
         "witnesses": dict(entry.witnesses),
         "rules": list(entry.advice),
         "first_commands": list(entry.first_commands),
@@ -200,13 +204,15 @@ def entry_text(one: Explanation) -> list[str]:
             lines.append(f"  {label:10} {parts[key]}")
     if one["what"] != one["fault"]:
         lines.append(f"  {'fault':10} {one['fault']}")
-    proof = (
+    proof = one.get("proof") or (
         "this signal alone confirms the fault"
         if one["decisive"]
         else "needs a second, independent signal"
     )
     lines.append(f"  {'evidence':10} {proof}")
     lines.append(f"  {'Outrider':10} {one['response']}: {DOES[one['response']]}")
+    if one.get("other_responses"):
+        lines.append(f"  {'':10} {one['other_responses']}")
     lines.append(f"  {'repair':10} {one['repair']}: {REPAIRS[one['repair']]}")
     if one.get("vendor_action"):
         lines.append(f"  {'vendor':10} {one['vendor_action']}")
@@ -232,7 +238,9 @@ def entry_text(one: Explanation) -> list[str]:
 
 def runbook(entry: FaultClass, codes: CodeBook) -> str:
     """Return the page `docs/runbooks/<fault>.md`."""
-    if entry.decisive:
+    if entry.proof:
+        proof = entry.proof
+    elif entry.decisive:
         proof = "One decisive signal confirms it."
     else:
         proof = "Signals of two independent layers confirm it."
@@ -242,6 +250,7 @@ def runbook(entry: FaultClass, codes: CodeBook) -> str:
     exits = _exits(entry.key, codes)
     is_restarted = _RESTARTED in exits and entry.response != "restart"
     unless = ", unless a rank has ended (see below)" if is_restarted else ""
+    others = f"\n{entry.other_responses}" if entry.other_responses else ""
     return f"""# {entry.key}
 
 {entry.summary} Severity: {entry.severity}. Culprit: {entry.culprit}.
@@ -259,7 +268,7 @@ def runbook(entry: FaultClass, codes: CodeBook) -> str:
 The log lines and counters of an incident: `outrider incidents INCIDENT`.
 
 ## What Outrider does
-Response `{entry.response}`: {DOES[entry.response]}{unless}.
+Response `{entry.response}`: {DOES[entry.response]}{unless}.{others}
 In mode `observe` it takes no action; in mode `advise` an operator must approve it.
 {exits}
 Repair: `{entry.repair}` ({REPAIRS[entry.repair]}).

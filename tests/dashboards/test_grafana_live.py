@@ -18,7 +18,7 @@ from grafana_panels import Choice, Expression, choices, expressions
 from prometheus_site import missing_tools
 
 from alerts.page_text import alert_name
-from alerts.rules.prometheus import fault_expression
+from alerts.rules.prometheus import QUIET, fault_expression
 from dashboards.grafana.alert_rules import provisioning
 from dashboards.grafana.shipped import dashboards
 from outrider.catalogue import FAULTS
@@ -145,10 +145,11 @@ def test_every_variable_has_values(run: Live, one: Choice) -> None:
 @pytest.mark.parametrize("key", FAULTS)
 def test_alerts_fire_for_open_faults_only(run: Live, key: str) -> None:
     confirmed = {"confirmed", "acting", "recovering", "resolved"}
-    must, may = (
-        any(one["fault"] == key and one["state"] in confirmed for one in incidents)
+    early, late = (
+        [one for one in incidents if one["fault"] == key and one["state"] in confirmed]
         for incidents in (run.incidents, run.incidents_at_end)
     )
+    must, may = any(one["response"] not in QUIET for one in early), bool(late)
     assert must <= bool(run.until_the_end(_grafana(alert_name(key)))) <= may
     assert fault_expression(key) in _grafana(alert_name(key))
 

@@ -116,3 +116,40 @@ def test_a_bad_history_gets_one_line(content: bytes, message: str) -> None:
     with pytest.raises(InputError) as raised:
         read_histories(content, "f")
     assert str(raised.value).startswith(message)
+
+
+def table(path: Path, losses, norms=None) -> list[tuple[str, str, str]]:
+    norms = norms or [""] * len(losses)
+    rows = (f"{n},{loss:.4f},{norms[n - 1]}" for n, loss in enumerate(losses, 1))
+    path.write_text("\n".join(["step,loss,grad_norm", *rows]))
+    return [(one["fault"], one["response"], one["explanation"]) for one in findings(path)[1]]
+
+
+def falling(count: int, noise: float = 0.015, smoothing: float = 0.0) -> list[float]:
+    rng, losses = random.Random(1), []
+    for step in range(1, count + 1):
+        loss = (2 + 8 / (1 + step / 30) ** 0.5) * rng.gauss(1, noise)
+        losses.append(smoothing * losses[-1] + (1 - smoothing) * loss if losses else loss)
+    return losses
+
+
+@pytest.mark.parametrize(("noise", "smoothing"), [(0, 0), (2e-4, 0), (0.015, 0.9), (0.015, 0.999)])
+def test_a_healthy_loss_that_is_smooth_has_no_finding(tmp_path: Path, noise, smoothing) -> None:
+    assert table(tmp_path / "h.csv", falling(6000, noise, smoothing)) == []
+
+
+@pytest.mark.parametrize("before", [0, 300])
+def test_a_loss_without_noise_pages(tmp_path: Path, before: int) -> None:
+    losses = falling(before) + [4.4 + step % 3 / 5000 for step in range(400)]
+    assert [one[:2] for one in table(tmp_path / "h.csv", losses)] == [("job.loss_stagnant", "page")]
+
+
+def test_a_gradient_norm_that_falls_to_zero_pages(tmp_path: Path) -> None:
+    ((fault, response, text),) = table(tmp_path / "h.csv", falling(130), [1.0] * 100 + [0.0] * 30)
+    assert (fault, response) == ("job.loss_stagnant", "page") and "norm has been 0" in text
+
+
+def test_a_gradient_norm_that_stays_infinite_has_not_healed(tmp_path: Path) -> None:
+    norms = [1.0] * 100 + [math.inf] * 200
+    ((fault, response, text),) = table(tmp_path / "h.csv", falling(300), norms)
+    assert (fault, response) == ("job.loss_nan", "page") and "first at step 101" in text

@@ -15,6 +15,7 @@ from msgspec import UNSET
 
 from detectors.core.engine_memory import EngineMemory
 from detectors.core.loss_course import BLOCK_REPORTS, Course, is_healing
+from detectors.core.loss_flatness import Flatness
 from detectors.core.rules.base import RuleContext
 from detectors.core.state import JobState
 from outrider.incidents import VoteDetails, confirmation
@@ -52,9 +53,6 @@ SURE_REPORTS, UNSURE_TIMES = 20, 2
 #: Losses that make the history, and how often its medians are taken: they move slowly, and cost
 #: more than all the rest.
 WINDOW, REFRESH_REPORTS = 64, 8
-#: Flat against its own history: changes that are this share of what they were, or a spread that is
-#: less than this share of the loss itself.
-FLAT_SHARE, FLAT_SPREAD = 0.02, 2e-4
 #: Reports in a row with a gradient norm of 0 after which nothing is learnt; one batch may have no
 #: gradient. `resume.py` judges a learning rate of 0.
 ZERO_REPORTS = 15
@@ -100,8 +98,8 @@ class _Series:
     last: float | None = None
     scale: float | None = None
     skipped: int = 0
-    #: Steps in a row in which a rank reported a gradient norm that is not finite.
-    bad_norms: dict[int | None, int] = field(default_factory=dict)
+    #: Rank -> first step and number of its reports in a row whose gradient norm is not finite.
+    bad_norms: dict[int | None, tuple[int, int]] = field(default_factory=dict)
     #: Reports in a row with a gradient norm of 0.
     idle: int = 0
     #: Ranks by what they last reported of their parameters.
@@ -116,7 +114,7 @@ class _Series:
     changes: deque[float] = field(default_factory=lambda: deque(maxlen=WINDOW))
     #: No loss below this is a jump.
     calm: float = -math.inf
-    first_changes: float | None = None
+    flatness: Flatness = field(default_factory=Flatness)
     #: First step that is not finite, and the rank that reported it; whether another rank had a
     #: finite loss in that step.
     nan: tuple[int, int | None] | None = None
@@ -219,7 +217,7 @@ class LossRule:
             series.first_step = int(step)
         series.step = int(step)
         # A log rounds small numbers to 0.
-        if norm is not None and self.thresholds.is_ongoing and signal.source not in PRINTED:
+        if norm is not None and signal.source not in PRINTED:
             self._norm(state, series, norm, now)
         if has_loss:
             series.reported += 1
@@ -252,23 +250,24 @@ class LossRule:
         step = int(signal.value or 0)
         bad_loss = has_loss and (loss is None or not math.isfinite(loss))
         norm_steps = SCALED_NORM_STEPS if loss is not None else NORM_STEPS
+        is_new = step > series.step
         if not bad_loss:
-            series.bad_norms[signal.rank] = series.bad_norms.get(signal.rank, 0) + 1
-            if series.bad_norms[signal.rank] < norm_steps:
+            step, reports = series.bad_norms.get(signal.rank, (step, 0))
+            series.bad_norms[signal.rank] = step, reports + 1
+            if reports + 1 < norm_steps:
                 return
-        if step > series.step:
-            series.bad_steps += 1
+        series.bad_steps += is_new
         if series.nan is None or (bad_loss and step < series.nan[0]):  # reports may come late
             rank = signal.rank if bad_loss else None  # a gradient norm is the whole job's
             series.nan = (step, rank)
             series.nan_alone = (
                 rank is not None and step == series.step and bool(series.ranks.keys() - {rank})
             )
-        elif series.nan[0] == step and series.nan[1] != signal.rank:
+        elif bad_loss and series.nan[0] == step and series.nan[1] != signal.rank:
             # Several ranks in one step: the reduced sum was spoiled.
             series.nan = (step, None)
             series.nan_alone = False
-        what = "loss" if bad_loss else f"gradient norm for {norm_steps} steps"
+        what = "loss" if bad_loss else f"gradient norm of {norm_steps} reports in a row"
         self._suspect_nan(state, series, what, now)
 
     def _skipped(
@@ -333,7 +332,7 @@ class LossRule:
     def _healed(self, state: JobState, series: _Series, now: float) -> None:
         """Take a short NaN back, where the thresholds allow that."""
         most = self.thresholds.nan_healing_steps
-        if most is not None and series.bad_steps <= most:
+        if most is not None and series.bad_steps <= most and not series.bad_norms:
             self._retract(state, series, "job.loss_nan", now, "the loss is finite again")
             series.nan = None
             series.bad_steps = 0
@@ -470,7 +469,7 @@ class LossRule:
         series.zeros += 1
         if series.zeros == ZERO_STEPS and max(series.losses) > REAL_LOSS:
             text = (
-                f"the loss has been exactly 0 for {ZERO_STEPS} steps: trainers that filter NaN "
+                f"the loss has been exactly 0 in {ZERO_STEPS} reports: trainers that filter NaN "
                 "report that"
             )
             self._suspect(state, "job.loss_nan", now, text, "zero")
@@ -498,22 +497,9 @@ class LossRule:
         changes = _median(series.changes)
         if not changes or series.last is None or series.stagnant == "equal":
             return
-        if series.first_changes is None and len(series.changes) >= SURE_REPORTS * 2:
-            series.first_changes = changes
         enough = min(self.policy.loss_flat_reports, self.thresholds.flat_reports_max)
-        if len(series.recent) < enough:
-            return
-        text = ""
-        least = FLAT_SPREAD * abs(series.last)
-        if changes < least and max(series.recent) - min(series.recent) < least:
-            text = f"the loss has changed by less than {least:.2g} in {len(series.recent)} reports"
-        elif series.first_changes is not None and changes < FLAT_SHARE * min(
-            series.first_changes,
-            abs(series.last),  # a loss that has fallen near 0 changes little, too
-        ):
-            share = changes / series.first_changes
-            text = f"the loss changes by {share:.1%} of what it changed in the beginning"
-        if text:
+        first = series.course.level.first
+        if text := series.flatness.judge(changes, series.recent, enough, first):
             # Live, a job that has converged may look like this.
             response = self.thresholds.weak_sign_response
             self._stagnant(state, series, "flat", text, "flat", response, now)

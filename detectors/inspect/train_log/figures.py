@@ -33,6 +33,15 @@ SPOILED_STEPS: Final = (
     "Repeat that step from the snapshot on other GPUs: the same NaN means program or data, "
     "another answer means a device.",
 )
+#: By the reason of a vote, or else by its fault.
+_STEPS: Final = {
+    "job.loss_nan": SPOILED_STEPS,
+    "job.loss_spike": (
+        "Resume from a snapshot before the rise, and skip its batches or lower the learning rate.",
+    ),
+    "spike": ("See whether the loss comes back; if not, resume from a snapshot before the jump.",),
+    "trend": ("Compare with the validation loss, or with a run that is known to be good.",),
+}
 #: Which fault explains the others: one spoiled run shows in several figures.
 ORDER: Final = (
     "job.loss_nan",
@@ -58,10 +67,12 @@ class Figures:
 
     Args:
         context: what the site knows of the job.
+        source: of their signals; `log` says that figures may be rounded.
     """
 
-    def __init__(self, context: Context) -> None:
+    def __init__(self, context: Context, source: str = "log") -> None:
         self._context = context
+        self._source = source
         self._files: dict[str | None, StepLines] = {}
         #: The first evaluation whose loss is not finite.
         self.bad_evaluation: EvidenceLine | None = None
@@ -85,7 +96,7 @@ class Figures:
         if file not in self._files:
             if len(self._files) >= FILES_MAX:
                 return next(reversed(self._files.values()))
-            self._files[file] = StepLines(self._context)
+            self._files[file] = StepLines(self._context, self._source)
         return self._files[file]
 
     def trouble_began(self) -> None:
@@ -130,8 +141,9 @@ class Figures:
 class StepLines:
     """The step lines of one file, and the rules that judge them."""
 
-    def __init__(self, context: Context) -> None:
+    def __init__(self, context: Context, source: str) -> None:
         self._context = context
+        self._source = source
         seats = [(_NO_NODE, -1)] * (max(context.ranks, default=RANKS_MAX - 1) + 1)
         for rank, (node, gpu) in context.ranks.items():
             seats[rank] = (node, -1 if gpu is None else gpu)
@@ -190,7 +202,7 @@ class StepLines:
         self._t = t = self._t + 1e-6
         if rank is not None and rank >= self._size:
             rank = None
-        signal = Signal(t=t, kind="step", job=self._job, rank=rank, value=step)
+        signal = Signal(t=t, kind="step", job=self._job, rank=rank, value=step, source=self._source)
         if self.judge(signal, payload):
             self._evidence[t] = _line(record, line, file)
 
@@ -275,7 +287,6 @@ class StepLines:
             rank = odd_rank
         lines = [self._evidence[one.t] for one in vote.evidence if one.t in self._evidence]
         lines += [_line(*one) for one in self._newest]
-        known = FAULTS[vote.fault]
         return finding(
             vote.fault,
             self._context.rank_subject(rank),
@@ -286,8 +297,15 @@ class StepLines:
             response="watch" if healed else cast(Response, vote.response),
             repair="fix_data" if vote.culprit == "data" else None,
             state="resolved" if healed else "open",
-            next_steps=SPOILED_STEPS if vote.fault == "job.loss_nan" else known.first_commands,
+            next_steps=() if healed else _next_steps(vote),
         )
+
+
+def _next_steps(vote: Vote) -> tuple[str, ...]:
+    """Return what to do about a file's finding; a site's own commands know nothing of it."""
+    if steps := _STEPS.get(vote.reason_code or "") or _STEPS.get(vote.fault):
+        return steps
+    return tuple(one for one in FAULTS[vote.fault].first_commands if one != "outrider incidents")
 
 
 def _is_bad(loss: Figure) -> bool:

@@ -1,0 +1,61 @@
+"""Whether a loss has lost the noise of its batches, at once or from its start.
+
+A loss that was smoothed, or that converges, changes less and less. That is no flatness in this
+sense: its trend is judged in `loss_course.py`.
+"""
+
+from collections import deque
+from collections.abc import Sequence
+from itertools import pairwise
+from typing import Final
+
+from detectors.core.loss_course import FALL_MIN
+
+#: A loss is flat if its changes are this share of what they were, or if its spread is less than
+#: this share of the loss itself.
+FLAT_SHARE, FLAT_SPREAD = 0.02, 2e-4
+#: A small spread counts if the changes have shrunk to this share, or if the loss has never fallen.
+SUDDEN_SHARE: Final = 0.2
+#: Judgements whose usual changes are remembered.
+JUDGEMENTS: Final = 12
+
+
+class Flatness:
+    """Compares how much a loss changes with how much it changed shortly before."""
+
+    def __init__(self) -> None:
+        #: Usual changes at the last judgements at which the loss was not flat.
+        self._before: deque[float] = deque(maxlen=JUDGEMENTS)
+
+    def judge(
+        self, changes: float, recent: Sequence[float], enough: float, first: float | None
+    ) -> str:
+        """Return in words how flat the loss is; empty: it is not.
+
+        Args:
+            changes: the usual change between two losses, now.
+            recent: the newest losses; with fewer than `enough`, none is flat.
+            first: the first level of the run, if it is known.
+        """
+        text = self._words(changes, recent, first) if len(recent) >= enough else ""
+        if not text:
+            self._before.append(changes)
+        return text
+
+    def _words(self, changes: float, recent: Sequence[float], first: float | None) -> str:
+        before, loss = max(self._before, default=0.0), recent[-1]
+        least = FLAT_SPREAD * abs(loss)
+        has_fallen = first is not None and first - loss > FALL_MIN * abs(first)
+        is_sign = changes < SUDDEN_SHARE * before or not has_fallen
+        if is_sign and changes < least and max(recent) - min(recent) < least:
+            return f"the loss has changed by less than {least:.2g} in {len(recent)} reports"
+        # A loss that has fallen near 0 changes little, too.
+        if changes < FLAT_SHARE * min(before, abs(loss)) and not _falls(recent):
+            return f"the loss changes by {changes / before:.1%} of what it changed shortly before"
+        return ""
+
+
+def _falls(losses: Sequence[float]) -> bool:
+    """Return whether most of what some losses have changed is a fall."""
+    way = sum(abs(later - earlier) for earlier, later in pairwise(losses))
+    return losses[0] - losses[-1] > way / 2
