@@ -6,8 +6,8 @@ from typing import Any
 import msgspec
 
 from alerts.sender import Attempt
-from detectors.witness.incident_record import iso
-from detectors.witness.ledger.protocol import AuditRecord, OutboxRow
+from detectors.ledger.incident_record import iso
+from detectors.ledger.protocol import AuditRecord, OutboxRow
 
 
 def audit_entry(who: str, what: str, why: str, *, target: str = "", **more: Any) -> AuditRecord:

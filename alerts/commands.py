@@ -23,10 +23,10 @@ from alerts.page_text import incident_page, subject_text
 from alerts.redact import Redactor
 from alerts.registry import make_senders
 from alerts.sender import Attempt, Sender
-from detectors.witness.ledger import make_ledger
-from detectors.witness.ledger.protocol import Ledger, OutboxRow, RowState, StoredIncident
-from detectors.witness.terminal_output import plain
-from detectors.witness.views import IncidentView, TargetView
+from detectors.ledger import make_ledger
+from detectors.ledger.protocol import Ledger, OutboxRow, RowState, StoredIncident
+from detectors.ledger.views import IncidentView, TargetView
+from detectors.operators.terminal_output import plain
 from detectors.witness.webhook_bodies import refused_body
 from outrider.cli.options import (
     DEFAULT_CONFIG,

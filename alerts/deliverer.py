@@ -33,9 +33,9 @@ from alerts.disabled_targets import CircuitBreaker, DisabledTargets
 from alerts.registry import make_senders
 from alerts.schedulers.launcher import RESTART, LauncherRestarts
 from alerts.sender import Attempt, Sender
+from detectors.ledger import make_ledger
+from detectors.ledger.protocol import Audit, Ledger, LedgerError, OutboxRow, RowState
 from detectors.witness.api import server
-from detectors.witness.ledger import make_ledger
-from detectors.witness.ledger.protocol import Audit, Ledger, LedgerError, OutboxRow, RowState
 from outrider import __version__
 from outrider.config.alerts import AlertsConfig
 from outrider.config.fleet import FleetSection
@@ -47,7 +47,7 @@ from outrider.errors import InputError, OutriderError
 from outrider.fleet import leaf_of
 from outrider.incidents import ResultDetail
 from outrider.metrics import METRICS
-from outrider.tls import ReloadingContext, certificate_metrics, server_context
+from outrider.system.tls import ReloadingContext, certificate_metrics, server_context
 
 #: Types that touch jobs or nodes. Releases are operators' own commands; the others change nothing.
 PAUSED_TYPES: Final = frozenset(

@@ -10,8 +10,8 @@ from dataclasses import dataclass
 from typing import Final
 
 from alerts.audit import audit_entry
-from detectors.witness.incident_record import iso
-from detectors.witness.ledger.protocol import Control, Ledger, Origin, encode_body
+from detectors.ledger.incident_record import iso
+from detectors.ledger.protocol import Control, Ledger, Origin, encode_body
 from outrider.cli.options import user_name
 
 #: Kind of the ledger's control records for disabled targets.

@@ -12,7 +12,7 @@ from typing import Final
 from urllib.parse import quote
 
 from alerts.redact import Redactor
-from detectors.witness.views import DeliveryView, IncidentView
+from detectors.ledger.views import DeliveryView, IncidentView
 from outrider.catalogue import FAULTS
 from outrider.config.alerts import AlertsConfig
 from outrider.incidents import NEEDS_APPROVAL

@@ -13,7 +13,7 @@ import msgspec
 from alerts.redact import Redactor
 from alerts.schedulers.base import Scheduler, SchedulerSender
 from alerts.sender import Sender
-from detectors.witness.ledger.protocol import Ledger
+from detectors.ledger.protocol import Ledger
 from outrider.config.alerts import AlertsConfig
 from outrider.config.targets import ExtensionTarget
 from outrider.errors import InputError

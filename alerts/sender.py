@@ -8,9 +8,9 @@ from typing import Final, Literal, Protocol
 import aiohttp
 import structlog
 
-from detectors.witness.ledger.protocol import OutboxRow
+from detectors.ledger.protocol import OutboxRow
 from outrider.incidents import ResultDetail
-from outrider.tls import client_context
+from outrider.system.tls import client_context
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

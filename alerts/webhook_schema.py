@@ -8,8 +8,8 @@ from typing import Annotated, Final, Literal
 import msgspec
 
 from outrider.incidents import Replace, Resume
+from outrider.protocol.wire import JsonObject
 from outrider.signals import Subject
-from outrider.wire import JsonObject
 
 WebhookType = Literal[
     "incident.confirmed",

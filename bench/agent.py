@@ -43,7 +43,7 @@ from support.fake_witness import AgentClient, FakeWitness
 
 from drills.cluster.ports import free_port
 from outrider.config.security import SecuritySection, write_secret
-from outrider.sdk import progress_page
+from outrider.protocol import progress_page
 
 RANKS = 8
 #: Number of the system call `perf_event_open`, by architecture.

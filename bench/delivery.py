@@ -25,7 +25,7 @@ from fakes import SECRET, Leader, Receiver, row, until
 from kill_loop import CONFIG, run_kill_loop, unreliable_answer
 from kube_fake import TOKEN, Kube
 
-from detectors.witness.ledger import make_ledger
+from detectors.ledger import make_ledger
 from outrider.config.ledger import LedgerSection
 
 

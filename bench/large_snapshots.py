@@ -27,8 +27,9 @@ from collectors.agent.partner import PartnerSettings
 from collectors.agent.partner_copies import CopyReceiver
 from collectors.agent.partner_sender import CopySender
 from collectors.agent.slots import RankIdentity
-from outrider.sdk import area, writer
-from outrider.sdk.copy_wire import receive_into
+from outrider.protocol import area
+from outrider.protocol.copy_wire import receive_into
+from outrider.sdk.save import writer
 from outrider.snapshots.commit_watch import CommitWatch
 from outrider.snapshots.layout import entry_name, shard_name, step_name
 from outrider.snapshots.manifest import to_json

@@ -23,8 +23,8 @@ from drills.cluster.settings import free_members, make_secrets, watch_settings
 from outrider.config.security import SecuritySection
 from outrider.config.site import read_config
 from outrider.config.witness import WitnessSection
+from outrider.protocol.wire import SENT_HEADER, decode_orders
 from outrider.signals import Signal, encode_batch
-from outrider.wire import SENT_HEADER, decode_orders
 
 #: An Xid that takes a node out of service once its job is over.
 XID = 64

@@ -23,9 +23,9 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[1] / "tests"))
 from support.exporter_history import HOUR, Site, prometheus
 
 from detectors.witness.prometheus_watch import PrometheusWatch
-from outrider.clock import ManualClock
 from outrider.config.prometheus import PrometheusSection
 from outrider.fleet import Fleet, Node
+from outrider.system.clock import ManualClock
 
 #: Run by a small process, because a child's peak of memory begins at the size of its parent.
 MEASURED = """

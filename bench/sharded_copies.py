@@ -3,8 +3,8 @@
     python bench/sharded_copies.py [MIB] [STEPS]
 
 One rank trains a model whose parameters and moments are DTensors of MIB in all (384), with a copy
-after each step (`outrider.sdk.step_copier`). In the same process it then saves the same state with
-`torch.distributed.checkpoint.async_save`. Printed are the times that each holds the training
+after each step (`outrider.sdk.save.step_copier`). In the same process it then saves the same state
+with `torch.distributed.checkpoint.async_save`. Printed are the times that each holds the training
 thread. Exit status 1 if the SDK's median is above 0.2 ms, or above 0.05 of `async_save`'s, or if
 a periodic snapshot holds it for more than half as long as `async_save`.
 """
@@ -25,8 +25,8 @@ from torch.distributed.checkpoint.state_dict import get_state_dict
 from torch.distributed.fsdp import fully_shard
 
 import outrider
+from outrider.sdk.save.step_copier import StepCopier
 from outrider.sdk.settings import RankIdentity, RunOptions
-from outrider.sdk.step_copier import StepCopier
 from outrider.snapshots.restore import newest_step
 
 LIMIT_MS = 0.2

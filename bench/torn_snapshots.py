@@ -20,8 +20,8 @@ import time
 import traceback
 from pathlib import Path
 
-from outrider.sdk import writer
-from outrider.sdk.area import CopyArea, Label
+from outrider.protocol.area import CopyArea, Label
+from outrider.sdk.save import writer
 from outrider.snapshots import raise_fence
 from outrider.snapshots.publish import SnapshotSpec
 from outrider.snapshots.restore import usable_sets

@@ -18,8 +18,8 @@ import urllib.request
 from pathlib import Path
 from typing import Any
 
-from detectors.witness.ledger.etcd import EtcdLedger
-from detectors.witness.ledger.protocol import Commit, LedgerError
+from detectors.ledger.etcd import EtcdLedger
+from detectors.ledger.protocol import Commit, LedgerError
 from outrider.config.ledger import LedgerSection
 
 SECONDS, KILL_AFTER = 12.0, 4.0

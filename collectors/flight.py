@@ -35,8 +35,8 @@ from collectors.runtime.types import (
 from outrider.errors import InputError
 from outrider.parsers.flight import Call, RankDump, Status, make_dump, read_json, read_pickle
 from outrider.rank_environment import DUMP_FILES, DUMP_PIPE
-from outrider.safe_paths import open_users_file, open_users_pipe
 from outrider.signals import GroupRecord, Signal
+from outrider.system.safe_paths import open_users_file, open_users_pipe
 
 LIST_SECONDS = 1.0
 #: A dump of 2,000 entries with stacks has some MB.

@@ -37,8 +37,8 @@ from collectors.runtime.types import (
 )
 from outrider.catalogue.codes import messages_of
 from outrider.parsers.kernel_log import KernelLog
+from outrider.protocol.wire import UNREADABLE
 from outrider.signals import Signal
-from outrider.wire import UNREADABLE
 
 #: Longest record: the kernel's have up to 8 KiB.
 RECORD_BYTES_MAX = 16 << 10

@@ -37,9 +37,9 @@ from outrider.config.collectors import CollectorsSection, LogEntry
 from outrider.parsers.job_messages import error_signal
 from outrider.parsers.train_log import Scanner, to_signal
 from outrider.parsers.wrappers import Unwrapper
-from outrider.safe_paths import open_users_file
+from outrider.protocol.wire import UNREADABLE
 from outrider.signals import Signal, as_figure
-from outrider.wire import UNREADABLE
+from outrider.system.safe_paths import open_users_file
 
 CHECK_SECONDS = 1.0
 #: Files followed; a node has tens of ranks, each with a handful.

@@ -32,7 +32,6 @@ from collectors.runtime.types import (
     RankUpdate,
     Readings,
 )
-from outrider.linux import pidfd_open
 from outrider.parsers.hostlist import expand
 from outrider.rank_environment import (
     WORLD_MAX,
@@ -46,6 +45,7 @@ from outrider.rank_environment import (
     world_of,
 )
 from outrider.signals import Signal
+from outrider.system.linux import pidfd_open
 
 #: Programs that start ranks: they have the same variables but are not ranks.
 _LAUNCHERS = frozenset(

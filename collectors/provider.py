@@ -25,7 +25,7 @@ from collectors.runtime.types import (
     Readings,
 )
 from outrider.config.collectors import CollectorsSection
-from outrider.wire import JsonObject
+from outrider.protocol.wire import JsonObject
 
 POLL_SECONDS = 5.0
 FETCH_SECONDS = 4.0

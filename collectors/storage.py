@@ -35,8 +35,8 @@ from collectors.runtime.types import (
     Readings,
 )
 from outrider.config.collectors import CollectorsSection, MountEntry
+from outrider.protocol.wire import UNREADABLE
 from outrider.signals import Signal
-from outrider.wire import UNREADABLE
 
 #: What is written: one block. More would measure bandwidth.
 BLOCK = b"outrider\n".ljust(4096, b".")

@@ -27,8 +27,8 @@ from collectors.runtime.types import (
 )
 from outrider.config.collectors import CollectorsSection
 from outrider.parsers.exposition import BadSampleError, ExpositionReader
-from outrider.safe_paths import open_users_file
 from outrider.signals import Signal
+from outrider.system.safe_paths import open_users_file
 
 READ_SECONDS = 2.0
 FETCH_SECONDS = 4.0

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, Final
 import click
 import msgspec
 
-from detectors.witness.views import IncidentView, JobLine, StatusView
+from detectors.ledger.views import IncidentView, JobLine, StatusView
 from outrider.cli.options import config_option
 from outrider.cli.plurals import counted
 from outrider.config.site import read_config
@@ -143,7 +143,7 @@ def screen(
     from rich.console import Group
     from rich.text import Text
 
-    from detectors.witness.terminal_output import plain
+    from detectors.operators.terminal_output import plain
 
     warnings = status.warnings
     standing = [
@@ -171,7 +171,7 @@ def screen(
 def _head(status: StatusView, stale: str | None) -> "Text":
     from rich.text import Text
 
-    from detectors.witness.terminal_output import plain
+    from detectors.operators.terminal_output import plain
 
     head = Text()
     head.append(plain(status.site), style="bold")
@@ -205,7 +205,7 @@ def _jobs_table(jobs: Sequence[JobLine], rates: StepRates, limit: int) -> "Table
     from rich.table import Table
     from rich.text import Text
 
-    from detectors.witness.terminal_output import plain
+    from detectors.operators.terminal_output import plain
 
     titles = ("job", "attempt", "ranks", "phase", "step", "steps/min", "loss")
     table = Table(*titles, box=SIMPLE, padding=(0, 1, 0, 0))
@@ -235,7 +235,7 @@ def _incident_texts(incidents: Sequence[IncidentView], limit: int, *, wrap: bool
     """Return the most severe incidents; suspicions come last."""
     from rich.text import Text
 
-    from detectors.witness.terminal_output import incident_text
+    from detectors.operators.terminal_output import incident_text
 
     def severity(incident: IncidentView) -> tuple[bool, int]:
         rank = _SEVERITY.get(incident.response, len(_SEVERITY))

@@ -31,8 +31,7 @@ from outrider.config.fleet import FleetSection
 from outrider.config.security import SecuritySection, write_secret
 from outrider.config.site import Config, read_config
 from outrider.config.witness import WitnessSection
-from outrider.signals import Signal, encode_batch
-from outrider.wire import (
+from outrider.protocol.wire import (
     HEARTBEAT_VERSION,
     NODE_HEADER,
     SENT_HEADER,
@@ -40,6 +39,7 @@ from outrider.wire import (
     pack_heartbeat,
     signal_id,
 )
+from outrider.signals import Signal, encode_batch
 
 NODES: Final = 200
 NODES_A_RACK: Final = 8
@@ -51,6 +51,8 @@ JOBS: Final = {"llm-70b": (96, 4.2), "moe-8x22b": (48, 2.9), "vision": (24, 1.3)
 SLOW_NODE: Final = 6
 #: Time between two readings of a node's GPUs, seconds.
 READ_SECONDS: Final = 10
+#: The same for its error counts.
+COUNT_SECONDS: Final = 60
 #: The first fault, and the time between two, seconds.
 FIRST_FAULT_SECONDS: Final = 15.0
 FAULT_SECONDS: Final = (20.0, 60.0)
@@ -180,6 +182,24 @@ class DemoFleet:
                 "util": round(100 * load),
             }
             self.emit("gpu_state", node=node, gpu=gpu, data=data)
+
+    def read_counts(self, nodes: list[str], minutes: int) -> None:
+        """Report error counts of a GPU and a port of some nodes, far below any limit."""
+        for node in sorted({*nodes} - self.silent):
+            number = int(node.rpartition("-")[2])
+            gpu, count = number % GPUS, (number + minutes) // 20
+            self.emit("ecc", node=node, gpu=gpu, data={"scope": "aggregate", "corrected": count})
+            self.emit("nvlink", node=node, gpu=gpu, data={"link": 0, "replay": count // 3})
+            self.emit("port_counters", node=node, nic="mlx5_0", data={"symbol_error": count // 2})
+
+    def identify_gpus(self, nodes: list[str]) -> None:
+        """Report what a vendor asks about the GPUs of some nodes."""
+        for node in sorted({*nodes} - self.silent):
+            gpus = [
+                {"gpu": gpu, "serial": f"DEMO-{node}-{gpu}", "model": "emulated", "driver": "demo"}
+                for gpu in range(GPUS)
+            ]
+            self.emit("gpu_count", node=node, value=GPUS, data={"expected": GPUS, "gpus": gpus})
 
     # --- faults ---
 
@@ -335,6 +355,9 @@ class DemoServices:
                 self._fleet.answer_probes()
                 if len(self._fleet.pending) < BATCH:
                     self._fleet.read_gpus(self._nodes[sequence % READ_SECONDS :: READ_SECONDS])
+                    minutes, second = divmod(sequence, COUNT_SECONDS)
+                    self._fleet.read_counts(self._nodes[second::COUNT_SECONDS], minutes)
+                    self._fleet.identify_gpus(self._nodes[second::COUNT_SECONDS])
                 await asyncio.sleep(1.0)
 
     async def _send(self) -> None:

@@ -6,12 +6,12 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Final, NamedTuple
 
+from detectors.ledger import make_ledger
+from detectors.ledger.incident_record import IncidentRecord
+from detectors.ledger.protocol import Commit, LeaderState
 from detectors.witness.history.files import HistoryFiles
 from detectors.witness.history.job_time import Spell, Use
 from detectors.witness.history.node_log import NodeEntry
-from detectors.witness.incident_record import IncidentRecord
-from detectors.witness.ledger import make_ledger
-from detectors.witness.ledger.protocol import Commit, LeaderState
 from detectors.witness.ledger_writes import LedgerWrites
 from outrider.catalogue import FAULTS
 from outrider.config.ledger import LedgerSection

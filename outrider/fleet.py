@@ -4,7 +4,7 @@ from typing import Final
 
 import msgspec
 
-from outrider.wire import JsonObject
+from outrider.protocol.wire import JsonObject
 
 #: Accepted keys for the two ends of a cable in files.
 _CABLE_ENDS: Final = (("from", "to"), ("a", "b"), ("leaf", "spine"), ("source", "target"))

@@ -16,8 +16,8 @@ from typing import Annotated, Final, Literal
 
 import msgspec
 
+from outrider.protocol.wire import ReplayPlan
 from outrider.signals import KINDS, Subject
-from outrider.wire import ReplayPlan
 
 Effect = Literal["confirm", "veto", "neutral"]
 ActionName = Literal[

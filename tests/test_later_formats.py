@@ -6,12 +6,12 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from detectors.witness.state_folder import mark_format
+from detectors.witness.local_state.state_folder import mark_format
 from outrider.config.loader import ConfigError
 from outrider.config.security import read_credentials
 from outrider.config.site import SiteSection, read_config
-from outrider.credentials import issue_credential
 from outrider.formats import LaterFormatError, marked_format
+from outrider.protocol.credentials import issue_credential
 from outrider.snapshots.digest import seal
 from outrider.snapshots.errors import RestoreError
 from outrider.snapshots.fence import raise_fence, read_fence

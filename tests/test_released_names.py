@@ -1,4 +1,4 @@
-"""Programs that were written against release 83c691f keep working, with a warning."""
+"""Programs that were written against a release keep working, with a warning."""
 
 import dataclasses
 import importlib
@@ -10,6 +10,8 @@ import pytest
 import outrider.snapshots
 from collectors.runtime.types import CallTracker, CollectorContext, RankUpdate
 from outrider.config.collectors import CollectorsSection
+from outrider.moved_modules import MOVED
+from outrider.own_packages import module_command
 from outrider.sdk import settings
 from outrider.snapshots import restore
 
@@ -29,6 +31,10 @@ NAMES = {
     "detectors.witness.access": "Role",
     "outrider.snapshots": "newest_step usable_sets",
     "outrider.sdk.settings": "Place Plan",
+    "outrider": "wire credentials",
+    "outrider.sdk.area": "CopyArea",
+    "detectors.core.rules.loss": "LossRule",
+    "detectors.witness.ledger.protocol": "Ledger",
 }
 
 
@@ -38,6 +44,20 @@ def test_the_names_can_be_imported_and_warn_their_user(module):
     line = f"from {module} import {names}"
     done = subprocess.run([sys.executable, "-W", "default", "-c", line], capture_output=True)
     assert done.returncode == 0 and b"is deprecated: use " in done.stderr
+
+
+@pytest.mark.parametrize("old", [*MOVED, "detectors.witness.ledger.sqlite"])
+def test_a_moved_module_is_the_same_under_both_names(old):
+    module = importlib.import_module(old)
+    assert module.__name__ != old and module is importlib.import_module(module.__name__)
+
+
+def test_a_running_release_can_start_its_child_under_the_old_name():
+    def start(name):
+        done = subprocess.run([*module_command(name), "no-such-service"], capture_output=True)
+        return done.returncode, done.stderr.splitlines()[-1]
+
+    assert start("detectors.witness.up") == start("detectors.operators.up")
 
 
 def test_a_collector_of_the_first_guide_is_driven_by_todays_calls():

@@ -68,7 +68,9 @@ def test_tree_contains_no_path_of_a_developers_machine() -> None:
     assert found == []
 
 
-@pytest.mark.parametrize("name", ["signals", "incidents", "fleet", "catalogue", "config", "wire"])
+@pytest.mark.parametrize(
+    "name", ["signals", "incidents", "fleet", "catalogue", "config", "protocol.wire"]
+)
 def test_public_modules_can_be_imported_first(name) -> None:
     done = subprocess.run(
         [sys.executable, "-c", f"import outrider.{name}"], capture_output=True, text=True

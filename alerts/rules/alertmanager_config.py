@@ -14,7 +14,7 @@ from outrider import __version__
 from outrider.config.alerts import AlertsConfig, Receiver
 from outrider.config.site import SiteSection, read_config
 from outrider.errors import InputError
-from outrider.wire import JsonObject
+from outrider.protocol.wire import JsonObject
 
 RULES: Final = "outrider.rules.yml"
 TESTS: Final = "outrider.rules.test.yml"

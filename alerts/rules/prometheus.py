@@ -14,13 +14,13 @@ from alerts.page_text import alert_level, alert_name
 from alerts.rules.recording import RECORDING, SLOW_INTERVAL, SLOW_RECORDING
 from outrider.catalogue import FAULTS, FaultClass
 from outrider.config.alerts import AlertsConfig
-from outrider.tls import (
+from outrider.protocol.wire import JsonObject
+from outrider.system.tls import (
     EXPIRY_CRITICAL_SECONDS,
     EXPIRY_CRITICAL_SHARE,
     EXPIRY_WARNING_SECONDS,
     EXPIRY_WARNING_SHARE,
 )
-from outrider.wire import JsonObject
 
 #: How long an incident must be open before its rule fires: longer than a direct alert takes, and
 #: longer than one scrape, so that a single bad sample never fires.

@@ -15,12 +15,12 @@ import msgspec
 
 from alerts.sender import Attempt
 from alerts.webhook_schema import Data, Message, read_message
-from detectors.witness.ledger.protocol import OutboxRow
+from detectors.ledger.protocol import OutboxRow
 from outrider.config.alerts import SpareCheck
 from outrider.errors import InputError
 from outrider.incidents import ResultDetail
-from outrider.site_commands import fill, run_command, unsafe_value
-from outrider.wire import UNREADABLE
+from outrider.protocol.wire import UNREADABLE
+from outrider.system.site_commands import fill, run_command, unsafe_value
 
 #: Webhook types that a scheduler handles.
 TYPES: Final = (

@@ -37,8 +37,8 @@ from alerts.schedulers.ranks import (
 from alerts.webhook_schema import Data
 from outrider.config.targets import HostsTarget
 from outrider.incidents import ResultDetail
-from outrider.site_commands import fill, run_command
-from outrider.wire import UNREADABLE
+from outrider.protocol.wire import UNREADABLE
+from outrider.system.site_commands import fill, run_command
 
 #: Commands that run at once.
 PARALLEL: Final = 32

@@ -18,7 +18,7 @@ from alerts.schedulers.base import SchedulerError
 from alerts.secret_files import read_token
 from alerts.sender import make_session, read_text, retry_after_seconds
 from outrider.config.targets import KubernetesTarget
-from outrider.wire import JsonObject
+from outrider.protocol.wire import JsonObject
 
 #: Attempts after conflicts. A node's status changes every few seconds, its spec rarely.
 CONFLICTS_MAX: Final = 8

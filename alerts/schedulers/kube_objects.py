@@ -19,7 +19,7 @@ from alerts.schedulers.base import SchedulerError
 from alerts.schedulers.kube_api import Conflict, KubeApi, Missing
 from alerts.schedulers.ranks import make_map, safe_name
 from alerts.webhook_schema import Data
-from outrider.wire import JsonObject
+from outrider.protocol.wire import JsonObject
 
 FENCE: Final = "outrider.dev/fence"
 INCIDENT: Final = "outrider.dev/incident"

@@ -18,7 +18,7 @@ from alerts.schedulers.kube_owners import (
     why_not_admitted,
     why_waiting,
 )
-from outrider.wire import JsonObject
+from outrider.protocol.wire import JsonObject
 
 #: How long pods may take to end, seconds; then the call fails and the next attempt continues.
 POD_END_SECONDS: Final = 60.0

@@ -49,7 +49,7 @@ from alerts.schedulers.ranks import nodes_before
 from alerts.webhook_schema import Data
 from outrider.config.targets import KubernetesTarget
 from outrider.incidents import ResultDetail
-from outrider.wire import JsonObject
+from outrider.protocol.wire import JsonObject
 
 TAINT: Final = "outrider.dev/quarantined"
 #: Label of a JobSet's pods with its uid: another one of the same name is another job. The example

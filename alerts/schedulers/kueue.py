@@ -15,7 +15,7 @@ from typing import Final
 from alerts.schedulers.base import SchedulerError
 from alerts.schedulers.kube_api import KubeApi, Missing
 from alerts.schedulers.kube_objects import Owner, Owners
-from outrider.wire import JsonObject
+from outrider.protocol.wire import JsonObject
 
 GROUP: Final = "kueue.x-k8s.io"
 #: Label of a job that Kueue manages.
@@ -29,7 +29,7 @@ QUOTA_SECONDS: Final = 30.0
 POLL_SECONDS: Final = 0.2
 
 #: Reasons of intended evictions -> reason of the `process_exit` signal, for the rules in
-#: `detectors.core.rules.exits`. Other reasons may be due to a fault: pods that did not become
+#: `detectors.core.rules.jobs.exits`. Other reasons may be due to a fault: pods that did not become
 #: ready (`PodsReadyTimeout`), failed nodes (`NodeFailures`).
 INTENDED: Final = {
     "Preempted": "preempted",

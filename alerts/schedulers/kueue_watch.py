@@ -34,8 +34,8 @@ from alerts.schedulers.kueue import Kueue, WorkloadState, job_name, workload_own
 from alerts.schedulers.witness_client import Report
 from outrider.config.targets import KubernetesTarget
 from outrider.errors import InputError
+from outrider.protocol.wire import JsonObject, signal_id
 from outrider.signals import Signal
-from outrider.wire import JsonObject, signal_id
 
 #: Annotation of the owner: time of the last eviction that was reported.
 REPORTED: Final = "outrider.dev/eviction-told"

@@ -14,11 +14,11 @@ import msgspec
 
 from alerts.sender import Attempt
 from alerts.webhook_schema import Data, read_message
-from detectors.witness.ledger.protocol import Ledger, OrderTo, OutboxRow
+from detectors.ledger.protocol import Ledger, OrderTo, OutboxRow
 from outrider.incidents import ResultDetail
+from outrider.protocol.wire import UNREADABLE, Order
 from outrider.rank_environment import start_of_attempt
 from outrider.signals import JobPayload, validate
-from outrider.wire import UNREADABLE, Order
 
 RESTART: Final = "job.restart.requested"
 #: How long the next attempt is waited for, seconds. Killed ranks end within milliseconds, unless

@@ -26,8 +26,8 @@ from alerts.schedulers.witness_client import Report
 from outrider.config.alerts import AlertsConfig
 from outrider.config.targets import KubernetesTarget, SlurmTarget
 from outrider.errors import InputError
+from outrider.protocol.wire import JsonObject
 from outrider.signals import Signal
-from outrider.wire import JsonObject
 
 #: Events of nodes are in this namespace.
 EVENTS: Final = "/api/v1/namespaces/default/events"

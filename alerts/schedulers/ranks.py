@@ -19,9 +19,9 @@ import msgspec
 
 from alerts.schedulers.base import SchedulerError
 from alerts.webhook_schema import Data
-from outrider.atomic_files import replace_file
 from outrider.incidents import Replace
-from outrider.wire import UNREADABLE
+from outrider.protocol.wire import UNREADABLE
+from outrider.system.atomic_files import replace_file
 
 
 class UnwritableError(SchedulerError):

@@ -20,7 +20,7 @@ from alerts.secret_files import read_token
 from alerts.sender import make_session, read_text
 from outrider.config.targets import SlurmTarget
 from outrider.parsers.hostlist import expand
-from outrider.wire import JsonObject
+from outrider.protocol.wire import JsonObject
 
 T = TypeVar("T")
 #: States of a job that has ended for good, and not because of a failing node.

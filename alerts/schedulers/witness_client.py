@@ -11,8 +11,8 @@ import structlog
 from alerts.sender import make_session
 from outrider.config.security import SecuritySection
 from outrider.config.witness import Member, WitnessSection
+from outrider.protocol.wire import SENT_HEADER
 from outrider.signals import Signal, encode_batch
-from outrider.wire import SENT_HEADER
 
 #: Time-out of one witness's answer, seconds; it takes milliseconds.
 ANSWER_SECONDS: Final = 3.0

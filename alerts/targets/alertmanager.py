@@ -29,12 +29,12 @@ from alerts.sender import (
     read_text,
     unreachable,
 )
-from detectors.witness.ledger.protocol import Ledger, LedgerError, OutboxRow
-from detectors.witness.views import IncidentView
+from detectors.ledger.protocol import Ledger, LedgerError, OutboxRow
+from detectors.ledger.views import IncidentView
 from outrider.config.alerts import AlertsConfig
 from outrider.config.targets import AlertmanagerTarget
 from outrider.incidents import ResultDetail
-from outrider.wire import UNREADABLE, JsonObject
+from outrider.protocol.wire import UNREADABLE, JsonObject
 
 log = structlog.get_logger()
 

@@ -4,10 +4,10 @@ from typing import Final
 
 from alerts.sender import Attempt
 from alerts.webhook_schema import read_message
-from detectors.witness.ledger.protocol import OutboxRow
+from detectors.ledger.protocol import OutboxRow
 from outrider.config.targets import CommandTarget
-from outrider.site_commands import fill, run_command, unsafe_value
-from outrider.wire import UNREADABLE
+from outrider.protocol.wire import UNREADABLE
+from outrider.system.site_commands import fill, run_command, unsafe_value
 
 #: Exit status of a temporary failure (EX_TEMPFAIL of sysexits.h).
 TEMPORARY_FAILURE: Final = 75

@@ -13,7 +13,7 @@ from alerts.redact import Redactor
 from alerts.secret_files import read_lines
 from alerts.sender import Attempt, no_answer
 from alerts.targets.notify_services import fitted_body, is_robot, post_to_robot, prepare
-from detectors.witness.ledger.protocol import Ledger, OutboxRow
+from detectors.ledger.protocol import Ledger, OutboxRow
 from outrider.config.alerts import AlertsConfig
 from outrider.config.targets import NotifyTarget
 from outrider.errors import InputError

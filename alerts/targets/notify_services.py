@@ -14,7 +14,7 @@ import msgspec
 
 from alerts.page_text import Page
 from alerts.sender import read_text
-from outrider.wire import UNREADABLE
+from outrider.protocol.wire import UNREADABLE
 
 _PAGERDUTY: Final = "NotifyPagerDuty"
 _DINGTALK: Final = "NotifyDingTalk"

@@ -16,10 +16,10 @@ from alerts.schedulers.base import Scheduler, SchedulerError, order_node
 from alerts.schedulers.kube_api import Conflict, KubeApi
 from alerts.sender import Attempt
 from alerts.webhook_schema import Data, read_message
-from detectors.witness.ledger.protocol import Control, Ledger, Origin, OutboxRow, encode_body
+from detectors.ledger.protocol import Control, Ledger, Origin, OutboxRow, encode_body
 from detectors.witness.operator_input import put_command
 from outrider.config.targets import NodeRepairTarget
-from outrider.site_commands import fill, run_command, unsafe_value
+from outrider.system.site_commands import fill, run_command, unsafe_value
 
 #: Kind of the ledger's entry that says that a repair has begun, and how long it is kept, seconds.
 BEGUN: Final = "repair_begun"

@@ -20,8 +20,8 @@ from alerts.sender import (
     read_excerpt,
     unreachable,
 )
-from detectors.witness.ledger.protocol import Ledger, OutboxRow
-from detectors.witness.views import IncidentView
+from detectors.ledger.protocol import Ledger, OutboxRow
+from detectors.ledger.views import IncidentView
 from outrider import __version__
 from outrider.config.targets import TraceTarget
 from outrider.incidents import short_hash

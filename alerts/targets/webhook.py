@@ -20,7 +20,7 @@ from alerts.sender import (
     read_excerpt,
     unreachable,
 )
-from detectors.witness.ledger.protocol import OutboxRow
+from detectors.ledger.protocol import OutboxRow
 from outrider.config.targets import Target
 from outrider.errors import InputError
 

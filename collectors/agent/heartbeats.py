@@ -7,9 +7,9 @@ from typing import Literal
 
 from collectors.agent.loop import EventLoop
 from outrider.config.witness import Member
-from outrider.credentials import AgentCredential
 from outrider.errors import InputError
-from outrider.wire import (
+from outrider.protocol.credentials import AgentCredential
+from outrider.protocol.wire import (
     HEARTBEAT_VERSION,
     NONCE_BYTES,
     PROBE_ANSWER,

@@ -19,9 +19,9 @@ import msgspec
 from collectors.agent.loop import EventLoop
 from collectors.agent.slots import RankIdentity
 from outrider.errors import InputError
+from outrider.protocol.wire import UNREADABLE, Order
 from outrider.signals import KINDS, SignalData
 from outrider.timeout_order import SiteTimeouts
-from outrider.wire import UNREADABLE, Order
 
 #: A flight record of thousands of groups fits.
 LINE_BYTES_MAX = 1 << 20

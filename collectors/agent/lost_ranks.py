@@ -2,8 +2,8 @@
 
 A rank whose state no other node has copies it after each step into memory that the agent owns. When
 a snapshot is ordered, the ranks that live write their own state, and for each that does not the
-agent starts `outrider.sdk.lost_rank`. It runs as the rank's user, so the agent itself never writes
-to a path that a user chose, and storage that hangs stops only that process.
+agent starts `outrider.sdk.save.lost_rank`. It runs as the rank's user, so the agent itself never
+writes to a path that a user chose, and storage that hangs stops only that process.
 """
 
 import contextlib
@@ -22,10 +22,10 @@ import msgspec
 from collectors.agent.loop import EventLoop
 from collectors.agent.partner import PartnerCopies
 from collectors.agent.slots import RankIdentity, Slot
-from outrider.linux import pidfd_open
-from outrider.sdk.area import EACH_STEP
-from outrider.sdk.lost_rank import LostRank
-from outrider.wire import Order
+from outrider.protocol.area import EACH_STEP
+from outrider.protocol.wire import Order
+from outrider.sdk.save.lost_rank import LostRank
+from outrider.system.linux import pidfd_open
 
 #: A rank whose side thread has not written to its page for this long cannot write its state.
 SILENT_SECONDS = 1.0
@@ -38,7 +38,7 @@ RESULT_BYTES_MAX = 65536
 
 
 class WrittenSnapshot(msgspec.Struct, frozen=True):
-    """Output of `outrider.sdk.lost_rank`: the snapshot that is complete now."""
+    """Output of `outrider.sdk.save.lost_rank`: the snapshot that is complete now."""
 
     step: int
     manifest: str
@@ -124,7 +124,7 @@ class LostRankWriter:
             seconds=order.deadline_s or DEADLINE_SECONDS,
             after_seconds=after_seconds,
         )
-        command = [sys.executable, "-P", "-m", "outrider.sdk.lost_rank"]
+        command = [sys.executable, "-P", "-m", "outrider.sdk.save.lost_rank"]
         who = _process_user(rank)
         process = subprocess.Popen(
             [*command, json.dumps(msgspec.to_builtins(task))],

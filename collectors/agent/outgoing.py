@@ -11,9 +11,9 @@ from collections.abc import Callable, Hashable
 from dataclasses import dataclass, field
 from typing import Final
 
-from outrider import restart_summaries
+from outrider.protocol import restart_summaries
+from outrider.protocol.step_summaries import is_routine, summarize, topics
 from outrider.signals import NUMBER, Signal, encode_batch
-from outrider.step_summaries import is_routine, summarize, topics
 
 #: Readings of a collector are sent at least this often, for the console's charts, seconds.
 REFRESH_SECONDS: Final = 60.0

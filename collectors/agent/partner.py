@@ -15,9 +15,9 @@ import msgspec
 
 from collectors.agent.slots import RankIdentity
 from outrider.config.witness import Member
-from outrider.credentials import NodeCredential
 from outrider.own_packages import module_command
-from outrider.wire import UNREADABLE
+from outrider.protocol.credentials import NodeCredential
+from outrider.protocol.wire import UNREADABLE
 
 #: File in the folder of the copies: `CopyCounts`.
 COUNTS_FILE: Final = "counts"

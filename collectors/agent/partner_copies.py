@@ -34,8 +34,8 @@ from collectors.agent.partner_messages import (
 from collectors.agent.partner_sender import CopySender
 from collectors.agent.partner_store import TIDY_SECONDS, CopyStore, pieces
 from collectors.agent.slots import RankIdentity, open_rank_file
-from outrider.sdk import area
-from outrider.sdk.copy_wire import (
+from outrider.protocol import area
+from outrider.protocol.copy_wire import (
     NONCE_BYTES,
     TIMEOUT_SECONDS,
     SignedHeader,
@@ -44,9 +44,9 @@ from outrider.sdk.copy_wire import (
     send_header,
     send_header_slowly,
 )
+from outrider.protocol.wire import UNREADABLE
 from outrider.snapshots.digest import SLOW_KIND, Digest
 from outrider.snapshots.errors import RestoreError
-from outrider.wire import UNREADABLE
 
 #: Connections that have shown a key, and those that have not yet.
 RECEIVERS_MAX: Final = 64

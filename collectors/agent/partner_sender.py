@@ -1,9 +1,9 @@
 """Send the copies of this node's ranks to their partner nodes.
 
 A copy is sent straight from the rank's copy area, which keeps it for two steps. Where the network
-needs longer, the ranks agree to have only every 2nd, 4th, .. step sent (`outrider.sdk.area`), and
-go on copying each step. The node then holds the copies of those steps in its own store: it sends
-them from there, and a job that loses this node's partner finds them there.
+needs longer, the ranks agree to have only every 2nd, 4th, .. step sent (`outrider.protocol.area`),
+and go on copying each step. The node then holds the copies of those steps in its own store: it
+sends them from there, and a job that loses this node's partner finds them there.
 """
 
 import contextlib
@@ -27,17 +27,17 @@ from collectors.agent.partner_store import TIDY_SECONDS, CopyStore, pieces
 from collectors.agent.slots import RankIdentity, open_rank_file
 from collectors.runtime.files import replace_file
 from outrider.config.witness import Member
-from outrider.credentials import NodeCredential
-from outrider.sdk import area
-from outrider.sdk.copy_wire import (
+from outrider.protocol import area
+from outrider.protocol.copy_wire import (
     HEADER_BYTES_MAX,
     NONCE_BYTES,
     TIMEOUT_SECONDS,
     receive,
     send_header,
 )
+from outrider.protocol.credentials import NodeCredential
+from outrider.protocol.wire import UNREADABLE
 from outrider.snapshots.digest import SLOW_KIND, Digest, digest_kind
-from outrider.wire import UNREADABLE
 
 #: How often new copies are looked for, seconds.
 POLL_SECONDS: Final = 0.02

@@ -15,8 +15,8 @@ from collectors.agent.partner import PartnerSettings, kept_bytes
 from collectors.agent.partner_messages import PIECE_BYTES
 from collectors.agent.slots import RankIdentity
 from collectors.runtime.files import replace_file
-from outrider.sdk import area
-from outrider.wire import UNREADABLE
+from outrider.protocol import area
+from outrider.protocol.wire import UNREADABLE
 
 #: Part of the file system for the copies of one sender. This node's ranks of the same job need
 #: about as much as the sender's, so a job that fits stays below it.

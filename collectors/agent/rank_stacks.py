@@ -1,7 +1,7 @@
 """Take the Python stacks of a job's local ranks, and send them grouped in one signal.
 
 Ranks that stand at the same place share one entry of a few frames, so a node sends a few hundred
-bytes however many ranks it has. The ranks' side is `outrider.sdk.stack_reporter`.
+bytes however many ranks it has. The ranks' side is `outrider.sdk.watch.stack_reporter`.
 """
 
 import contextlib
@@ -16,8 +16,8 @@ from collectors.agent.local_socket import Connection
 from collectors.agent.loop import EventLoop
 from collectors.agent.slots import RankIdentity
 from collectors.runtime.pidfd import open_pidfd
-from outrider.linux import pidfd_send_signal
 from outrider.signals import Signal, SignalData
+from outrider.system.linux import pidfd_send_signal
 
 #: A rank that has not answered in this time cannot run Python, and is asked by a signal.
 ANSWER_SECONDS = 2.0

@@ -22,9 +22,9 @@ from collectors.agent.slots import RankIdentity, Slot, SlotTable
 from collectors.agent.snapshot_progress import SnapshotProgress
 from collectors.runtime.pidfd import open_pidfd, process_start_ticks, process_state, read_exit_code
 from collectors.runtime.types import ChangeFilter, LocalRank
-from outrider.sdk.cells import FIGURES, Command, SideCell, TrainerCell
+from outrider.protocol.cells import FIGURES, Command, SideCell, TrainerCell
+from outrider.protocol.wire import Order
 from outrider.signals import Signal, SignalData, is_writing
-from outrider.wire import Order
 
 #: Shortest time between reports of progress within one phase; they only show that it advances.
 PROGRESS_SECONDS = 1.0

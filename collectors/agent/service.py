@@ -19,15 +19,11 @@ from collectors.agent.heartbeats import (
     address_family,
     heartbeat_addresses,
 )
+from collectors.agent.job_metrics import JobMetrics
 from collectors.agent.local_socket import LocalSocketServer
 from collectors.agent.loop import EventLoop
-from collectors.agent.metrics import (
-    JobMetrics,
-    MetricFamily,
-    MetricsPage,
-    MetricsServer,
-    metric_family,
-)
+from collectors.agent.metrics import MetricFamily, MetricsPage, metric_family
+from collectors.agent.metrics_server import MetricsServer
 from collectors.agent.outgoing import OutgoingSignals
 from collectors.agent.partner import PartnerCopies, PartnerSettings
 from collectors.agent.rank_stacks import StackSampler
@@ -47,14 +43,14 @@ from outrider.config.fleet import FleetSection
 from outrider.config.security import SecuritySection
 from outrider.config.site import Config, SiteSection, site_policy, site_timeouts
 from outrider.config.witness import WitnessSection
-from outrider.credentials import AgentCredential
 from outrider.errors import InputError
 from outrider.metrics import METRICS
+from outrider.protocol.credentials import AgentCredential
+from outrider.protocol.wire import UNREADABLE, Order
 from outrider.signals import Signal
-from outrider.wire import UNREADABLE, Order
 
 if TYPE_CHECKING:
-    from outrider.tls import ReloadingContext
+    from outrider.system.tls import ReloadingContext
 
 #: Executed orders and jobs remembered; a witness forgets its own orders long before.
 REMEMBERED_MAX = 1_000
@@ -442,7 +438,7 @@ class Agent:
 
 
 def _tls_families(listener: "ReloadingContext | None") -> Iterable[MetricFamily]:
-    from outrider.tls import certificate_metrics
+    from outrider.system.tls import certificate_metrics
 
     for name, values, reading in certificate_metrics("agent", listener):
         labels = dict(zip(METRICS[name].labels, values, strict=True))
@@ -478,7 +474,7 @@ def _node_address(fleet: FleetSection, node: str) -> str:
 def _metrics_tls(section: AgentSection, log: AgentLog) -> "ReloadingContext | None":
     if section.metrics_port == 0 or not section.metrics_tls_cert:
         return None
-    from outrider.tls import server_context
+    from outrider.system.tls import server_context
 
     return server_context(section.metrics_tls_cert, section.metrics_tls_key, log)
 

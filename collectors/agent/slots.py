@@ -22,9 +22,9 @@ from urllib.parse import quote
 import msgspec
 
 from collectors.runtime.files import list_folder, replace_file
-from outrider.linux import fix_size, has_fixed_size, memory_file
-from outrider.sdk import area, cells, progress_page
-from outrider.wire import UNREADABLE
+from outrider.protocol import area, cells, progress_page
+from outrider.protocol.wire import UNREADABLE
+from outrider.system.linux import fix_size, has_fixed_size, memory_file
 
 #: Bound against a runaway program; more than any node has. One user gets at most half, the next one
 #: half of the rest.

@@ -21,9 +21,9 @@ from typing import NamedTuple
 import msgspec
 
 from collectors.runtime.files import replace_file
+from outrider.protocol.step_summaries import is_routine, topics
+from outrider.protocol.wire import UNREADABLE, signal_id
 from outrider.signals import Signal, SignalData
-from outrider.step_summaries import is_routine, topics
-from outrider.wire import UNREADABLE, signal_id
 
 #: Signals kept in memory: minutes at tens per second, about 2 MB at 400 bytes each.
 MEMORY_SIGNALS_MAX = 5_000
@@ -71,7 +71,7 @@ class Spool:
     Args:
         folder: for segments and positions.
         witnesses: names of those that must acknowledge.
-        node, boot, start: parts of the signals' ids (see `outrider.wire.signal_id`).
+        node, boot, start: parts of the signals' ids (see `outrider.protocol.wire.signal_id`).
         bytes_max: bound of the segments on disk.
     """
 

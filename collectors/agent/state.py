@@ -11,7 +11,7 @@ from collectors.runtime.files import replace_file
 from outrider.config.agent import AgentSection
 from outrider.errors import InputError
 from outrider.rank_environment import MEMORY_DIR, RUN_DIR
-from outrider.safe_paths import check_folder, make_folder, set_aside_foreign
+from outrider.system.safe_paths import check_folder, make_folder, set_aside_foreign
 
 #: How long an agent that ends waits for its disk, seconds.
 LAST_SAVE_SECONDS = 1.0

@@ -14,8 +14,7 @@ import msgspec
 
 from collectors.agent.spool import Spool, SpoolEntry
 from outrider.config.witness import Member
-from outrider.tls import EventLog, ReloadingContext
-from outrider.wire import (
+from outrider.protocol.wire import (
     BOOT_HEADER,
     FORMAT,
     FORMAT_HEADER,
@@ -26,6 +25,7 @@ from outrider.wire import (
     decode_acknowledgement,
     decode_orders,
 )
+from outrider.system.tls import EventLog, ReloadingContext
 
 #: Bounds of a batch, as in the contract.
 BATCH_SIGNALS_MAX = 500

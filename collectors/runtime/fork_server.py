@@ -44,7 +44,7 @@ from collectors.runtime.types import (
 )
 from outrider.errors import OutriderError
 from outrider.own_packages import module_command
-from outrider.wire import UNREADABLE
+from outrider.protocol.wire import UNREADABLE
 
 #: Time between checks for a source that this node does not have: devices come and go.
 UNSUPPORTED_RETRY_SECONDS = 30.0

@@ -10,7 +10,7 @@ from typing import TypedDict
 import msgspec
 
 from collectors.runtime.files import replace_file
-from outrider.wire import UNREADABLE
+from outrider.protocol.wire import UNREADABLE
 
 FILE = "gpus.json"
 

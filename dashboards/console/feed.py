@@ -14,11 +14,11 @@ import structlog
 from msgspec import UNSET, UnsetType
 from msgspec.structs import asdict
 
+from detectors.ledger.protocol import LedgerError, StoredIncident
+from detectors.ledger.views import CouncilView, IncidentView, SiteStatus, read_leader_state
 from detectors.witness.api.server import Pages, Refusal
 from detectors.witness.api.teams import WHOLE_SITE, JobScope
-from detectors.witness.ledger.protocol import LedgerError, StoredIncident
 from detectors.witness.node_states import NodeStates
-from detectors.witness.views import CouncilView, IncidentView, SiteStatus, read_leader_state
 from outrider.fleet import Fleet
 from outrider.incidents import OPEN
 

@@ -19,19 +19,19 @@ import msgspec
 from aiohttp import web
 
 from dashboards.console.feed import Feed, Hello, event, incident_summary
+from detectors.ledger.views import JobLine, JobStatus, read_leader_state
 from detectors.witness.api.operators import list_incidents
 from detectors.witness.api.server import Pages, Refusal, Role, answer, number
 from detectors.witness.recent_state import JobHistory, JobMark
-from detectors.witness.views import JobLine, JobStatus, read_leader_state
 from outrider.catalogue import FAULTS
 from outrider.catalogue.codes import CodeBook
 from outrider.config.console import ConsoleSection
 from outrider.config.witness import WitnessSection
 from outrider.explain.entries import runbook
 from outrider.fleet import Fleet
+from outrider.protocol.wire import UNREADABLE
 from outrider.signals import Signal, SignalData, Subject, json_number
 from outrider.standstill_text import full_text
-from outrider.wire import UNREADABLE
 
 #: Slots of a job in one answer; the page shows them by node.
 SLOTS_MAX: Final = 200_000

@@ -11,7 +11,7 @@ from typing import Final
 
 from alerts.rules.prometheus import WATCHDOG, rule_file
 from outrider.config.alerts import AlertsConfig
-from outrider.wire import JsonObject
+from outrider.protocol.wire import JsonObject
 
 #: Grafana's folder for the rules.
 FOLDER_TITLE: Final = "Outrider"

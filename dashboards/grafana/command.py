@@ -22,7 +22,7 @@ import click
 from outrider import __version__
 from outrider.cli.options import config_option
 from outrider.errors import InputError, OutriderError
-from outrider.wire import JsonObject
+from outrider.protocol.wire import JsonObject
 
 #: Beginning of the version messages of dashboards that Outrider saved.
 MESSAGE: Final = "outrider dashboards"

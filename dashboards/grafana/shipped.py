@@ -13,7 +13,7 @@ from dashboards.grafana.alert_rules import FOLDER_TITLE, provisioning
 from outrider import __version__
 from outrider.config.alerts import AlertsConfig
 from outrider.errors import InputError
-from outrider.wire import JsonObject
+from outrider.protocol.wire import JsonObject
 
 _HERE: Final = Path(__file__).parent
 #: Folder of the JSON files.

@@ -11,14 +11,14 @@ from rich.text import Text
 
 from dashboards.report import tables
 from dashboards.report.page import page
+from detectors.operators.terminal_output import plain
 from detectors.witness.api.client import Client
 from detectors.witness.history.report import NodeReport, Report
-from detectors.witness.terminal_output import plain
-from outrider.atomic_files import replace_file
 from outrider.cli.options import config_option, read_period
 from outrider.cli.terminal import Terminal
 from outrider.config.site import read_config
 from outrider.errors import InputError
+from outrider.system.atomic_files import replace_file
 
 #: How long a witness may compute, seconds.
 PATIENCE_SECONDS: Final = 60.0

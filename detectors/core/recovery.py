@@ -38,7 +38,7 @@ from outrider.incidents import (
     short_hash,
     taken_out,
 )
-from outrider.wire import ReplayPlan
+from outrider.protocol.wire import ReplayPlan
 
 #: Faults after which the job's present state must not be saved: the last good snapshot is used.
 POISONED = frozenset(

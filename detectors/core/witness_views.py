@@ -5,9 +5,9 @@ from math import inf
 from detectors.core.engine_memory import EngineMemory, KnownJob
 from detectors.core.job_stops import job_stop
 from detectors.core.rules.base import Rule, RuleContext
-from detectors.core.rules.exits import ExitRule
-from detectors.core.rules.hang import HangRule
-from detectors.core.rules.silent_nodes import SilenceRule
+from detectors.core.rules.hosts.silent_nodes import SilenceRule
+from detectors.core.rules.jobs.exits import ExitRule
+from detectors.core.rules.jobs.hang import HangRule
 from detectors.core.state import JobState
 from detectors.core.window import NEVER, Arrivals
 from outrider.incidents import Decision, JobStop, StopKind, Vote, WitnessView

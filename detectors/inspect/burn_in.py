@@ -14,7 +14,7 @@ from detectors.inspect.context import make_context
 from detectors.inspect.replayed import Recording
 from outrider.errors import OutriderError
 from outrider.signals import Signal
-from outrider.site_commands import run_command
+from outrider.system.site_commands import run_command
 
 #: Time between two readings of the collectors, seconds.
 READ_SECONDS: Final = 5.0

@@ -17,7 +17,7 @@ from typing import Any, Final
 import click
 import msgspec
 
-from detectors.core.rules.gpu_xid_cases import PRECEDENCE
+from detectors.core.rules.gpus.gpu_xid_cases import PRECEDENCE
 from detectors.inspect.context import Context, load_context
 from detectors.inspect.findings import EVIDENCE_MAX, EvidenceLine, Finding, finding, strongest_first
 from detectors.inspect.history.options import HistoryOptions, history_options

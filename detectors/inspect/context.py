@@ -16,10 +16,10 @@ from outrider.catalogue.message_book import MessageBook
 from outrider.config.catalogue import CatalogueSection
 from outrider.config.detection import ReadingLimits
 from outrider.errors import InputError
+from outrider.protocol.wire import JsonObject
 from outrider.signals import Subject
 from outrider.unknown_keys import Note, Shape, UnknownKeys, quiet, unknown_keys
 from outrider.user_text import read_text
-from outrider.wire import JsonObject
 
 _PCI: Final = re.compile(
     r"(?:([0-9a-fA-F]{1,8}):)?([0-9a-fA-F]{1,2}):([0-9a-fA-F]{1,2})(?:\.[0-7])?"

@@ -9,8 +9,8 @@ import msgspec
 from detectors.inspect.context import Context
 from outrider.catalogue import FAULTS, RESPONSES, Culprit, Repair, Response
 from outrider.catalogue.message_book import Message
+from outrider.protocol.wire import JsonObject
 from outrider.signals import Subject
-from outrider.wire import JsonObject
 
 State = Literal["open", "resolved"]
 

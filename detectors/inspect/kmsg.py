@@ -8,8 +8,8 @@ from typing import Final
 
 import msgspec
 
-from detectors.core.rules.nic_events import is_refused_rightly
-from detectors.core.rules.port_links import BOOT_SECONDS
+from detectors.core.rules.network.nic_events import is_refused_rightly
+from detectors.core.rules.network.port_links import BOOT_SECONDS
 from detectors.inspect.context import Context
 from detectors.inspect.findings import EvidenceLine, Finding, finding, part_finding
 from detectors.inspect.nvlink_echoes import without_echoes

@@ -8,7 +8,7 @@ from bisect import bisect_left
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 
-from detectors.core.rules.gpu_xids import ECHO_SECONDS, NVLINK5_XIDS
+from detectors.core.rules.gpus.gpu_xids import ECHO_SECONDS, NVLINK5_XIDS
 from detectors.inspect.findings import EvidenceLine, Finding
 from outrider.parsers.prefixes import stamp
 from outrider.signals import Signal

@@ -20,7 +20,7 @@ from detectors.prometheus.answers import Answer, Result, Series
 from outrider import __version__
 from outrider.config.prometheus import PrometheusSection
 from outrider.errors import InputError, OutriderError
-from outrider.wire import UNREADABLE
+from outrider.protocol.wire import UNREADABLE
 
 T = TypeVar("T")
 

@@ -6,7 +6,7 @@ from dataclasses import dataclass, field
 from statistics import median
 from typing import Final
 
-from detectors.prometheus.channels import Form
+from detectors.prometheus.channels import Channel, Form
 from detectors.prometheus.measures import (
     GPU_COUNTERS,
     GPU_STATE,
@@ -62,6 +62,8 @@ class GpuSignals:
         self._expected = expected
         self.gpus: dict[str, Gpu] = {}
         self.old_xids: list[tuple[GpuLabels, int]] = []
+        #: Those of them that have not changed since, by the channel of their gauge.
+        self._undated: dict[Channel, int] = {}
         #: Those that were last there together, and the scrapes in a row with fewer.
         self._complete: list[Gpu] = []
         self._short: list[float] = []
@@ -73,6 +75,10 @@ class GpuSignals:
     def is_unsettled(self) -> bool:
         """Whether GPUs are absent, but not yet for long enough to be reported."""
         return bool(self._short) and self._reported is None
+
+    def undated_xids(self) -> set[int]:
+        """Return the codes of `old_xids` that are still shown."""
+        return set(self._undated.values())
 
     def read(self, boots: list[float]) -> Iterator[Reading]:
         """Yield the signals of the present piece. `boots`: when the node's boots were seen."""
@@ -131,6 +137,9 @@ class GpuSignals:
             is_back = track.is_back(t, value, last_before(boots, t))
             if before is None and value and is_gauge:
                 self.old_xids.append((gpu.labels, int(value)))
+                self._undated[track.channel] = int(value)
+            elif value != self._undated.get(track.channel):
+                self._undated.pop(track.channel, None)
             if before is None or is_back or value in (0.0, before):
                 continue
             if is_gauge or value > before:

@@ -9,7 +9,7 @@ from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
 from typing import Final
 
-from detectors.core.rules.port_links import BOOT_SECONDS as LINKS_UP_SECONDS
+from detectors.core.rules.network.port_links import BOOT_SECONDS as LINKS_UP_SECONDS
 from detectors.prometheus.answers import Point, Series
 from detectors.prometheus.channels import OF_GPUS, Channel, Form, channel_of
 from detectors.prometheus.gpu_signals import SOURCE, Gpu, GpuSignals
@@ -80,6 +80,10 @@ class NodeSignals:
     def old_xids(self) -> list[tuple[GpuLabels, int]]:
         """Return the GPUs that showed an Xid from their first sample on: its age is unknown."""
         return [one for exporter in self._exporters.values() for one in exporter.old_xids]
+
+    def undated_xids(self) -> set[int]:
+        """Return the codes of `old_xids` that are still shown."""
+        return {code for exporter in self._exporters.values() for code in exporter.undated_xids()}
 
     def read(self, piece: Iterable[Series]) -> list[Reading]:
         """Return the signals of the next piece, in order of time."""

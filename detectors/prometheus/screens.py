@@ -11,7 +11,8 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Final, Literal
 
-from detectors.core.rules import gpu_health, port_counters
+from detectors.core.rules.gpus import gpu_health
+from detectors.core.rules.network import port_counters
 from detectors.core.thresholds import LIVE
 from detectors.prometheus.channels import CONDITION, Channel, Form
 from detectors.prometheus.measures import BOOT_SECONDS, FULL_SHARE, THROTTLED_SHARE

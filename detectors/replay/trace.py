@@ -15,9 +15,9 @@ import msgspec
 from outrider.errors import InputError
 from outrider.fleet import Fleet, Node, name_cable_ends
 from outrider.host_names import HostNames
+from outrider.protocol.wire import UNREADABLE
 from outrider.signals import Signal
 from outrider.unknown_keys import Note, Shape, UnknownKeys, quiet, shape_of, unknown_keys
-from outrider.wire import UNREADABLE
 
 #: Longer lines are refused: a dump inside a trace must not fill the memory.
 LINE_BYTES_MAX = 4 * 1024 * 1024

@@ -1,1 +1,3 @@
-"""The witness: the edge around the core, its ledger, its server."""
+"""The witness: the service around the core, and its server."""
+
+import outrider  # noqa: F401 - it finds the modules that a release had here

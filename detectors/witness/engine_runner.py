@@ -14,10 +14,7 @@ import msgspec
 import structlog
 
 from detectors.core.table_shares import eviction_candidates
-from detectors.witness.job_descriptions import Slots
-from detectors.witness.job_membership import JobAssembler, LauncherPrecedence, typed_job
-from detectors.witness.journal import EVENTS, AcknowledgedStore, Journal
-from detectors.witness.ledger.protocol import (
+from detectors.ledger.protocol import (
     Control,
     Ledger,
     LedgerError,
@@ -25,13 +22,17 @@ from detectors.witness.ledger.protocol import (
     OrderTo,
     encode_body,
 )
+from detectors.witness.job_descriptions import Slots
+from detectors.witness.job_membership import JobAssembler, LauncherPrecedence, typed_job
+from detectors.witness.local_state.acknowledged import EVENTS, AcknowledgedStore
+from detectors.witness.local_state.journal import Journal
 from detectors.witness.webhook_bodies import copy_orders, probe_orders
 from outrider.catalogue import RESPONSES
-from outrider.clock import Clock
 from outrider.fleet import Fleet, Job
 from outrider.incidents import CopyRequest, Decision, ProbeRequest, Vote, WitnessView
 from outrider.rank_environment import is_earlier_start, is_later_start
 from outrider.signals import KINDS, Signal
+from outrider.system.clock import Clock
 
 log = structlog.get_logger()
 

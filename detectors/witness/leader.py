@@ -18,10 +18,8 @@ from detectors.core.council import CouncilState
 from detectors.core.incident_store import PAST_MAX
 from detectors.core.recovery import FENCE_LEAD_MAX
 from detectors.core.table_shares import eviction_candidates
-from detectors.witness.engine_runner import EngineRunner, urgency
-from detectors.witness.incident_record import IncidentRecord, RecoveryMarks, read_records
-from detectors.witness.journal import Journal
-from detectors.witness.ledger.protocol import (
+from detectors.ledger.incident_record import IncidentRecord, RecoveryMarks, read_records
+from detectors.ledger.protocol import (
     SNAPSHOT_TYPE,
     Commit,
     ConflictError,
@@ -31,12 +29,13 @@ from detectors.witness.ledger.protocol import (
     LedgerError,
     OutboxRow,
 )
+from detectors.ledger.views import CouncilView, read_leader_state, read_view
+from detectors.witness.engine_runner import EngineRunner, urgency
 from detectors.witness.ledger_writes import LedgerWrites
+from detectors.witness.local_state.journal import Journal
 from detectors.witness.metrics import DecisionCounts
 from detectors.witness.operator_input import Command, InForce, read_commands
 from detectors.witness.snapshot_waits import SnapshotWaits, WaitChanges, apply_changes, job_of_row
-from detectors.witness.views import CouncilView, read_leader_state, read_view
-from outrider.clock import Clock
 from outrider.config.policy import Policy
 from outrider.fleet import Fleet
 from outrider.formats import LaterFormatError
@@ -51,6 +50,7 @@ from outrider.incidents import (
     WitnessView,
 )
 from outrider.signals import Signal, is_writing
+from outrider.system.clock import Clock
 
 log = structlog.get_logger()
 

@@ -4,8 +4,7 @@ from collections.abc import Mapping
 
 import msgspec
 
-from detectors.witness import webhook_bodies
-from detectors.witness.incident_record import (
+from detectors.ledger.incident_record import (
     IncidentRecord,
     after_action,
     detection_seconds,
@@ -13,7 +12,7 @@ from detectors.witness.incident_record import (
     recovery_seconds,
     updated_record,
 )
-from detectors.witness.ledger.protocol import (
+from detectors.ledger.protocol import (
     AuditRecord,
     Control,
     IncidentWrite,
@@ -24,6 +23,7 @@ from detectors.witness.ledger.protocol import (
     VerdictWrite,
     encode_body,
 )
+from detectors.witness import webhook_bodies
 from detectors.witness.operator_input import MOVED, MOVED_SECONDS
 from outrider.fleet import Job
 from outrider.incidents import (

@@ -13,10 +13,10 @@ from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Histo
 from prometheus_client.exposition import choose_encoder
 from prometheus_client.metrics_core import Metric as Family
 
-from detectors.witness.incident_record import IncidentRecord
+from detectors.ledger.incident_record import IncidentRecord
+from detectors.ledger.views import CouncilView, JobStatus, Training
 from detectors.witness.node_states import STATES, NodeStates
 from detectors.witness.recent_state import RecentState
-from detectors.witness.views import CouncilView, JobStatus, Training
 from outrider import __version__
 from outrider.fleet import Fleet, leaf_of
 from outrider.incidents import CONFIRMED, Action, Decision, IncidentChange

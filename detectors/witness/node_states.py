@@ -3,8 +3,8 @@
 from collections.abc import Container, Iterable, Mapping
 from typing import Final
 
-from detectors.witness.incident_record import IncidentRecord
-from detectors.witness.views import CouncilView, IncidentView
+from detectors.ledger.incident_record import IncidentRecord
+from detectors.ledger.views import CouncilView, IncidentView
 from outrider.fleet import Fleet
 
 Incident = IncidentView | IncidentRecord

@@ -3,7 +3,7 @@
 from dataclasses import dataclass, replace
 from typing import Any, Final, cast
 
-from detectors.witness.ledger.protocol import Control, Ledger, Origin, encode_body
+from detectors.ledger.protocol import Control, Ledger, Origin, encode_body
 from outrider.incidents import OperatorEvent
 
 

@@ -10,8 +10,8 @@ from typing import Final
 
 import msgspec
 
-from detectors.witness.ledger.protocol import Ledger
-from outrider.wire import FORMAT, Order, OrderName
+from detectors.ledger.protocol import Ledger
+from outrider.protocol.wire import FORMAT, Order, OrderName
 
 #: Orders in one answer.
 ANSWER_MAX: Final = 100

@@ -16,11 +16,11 @@ import aiohttp
 import msgspec
 import structlog
 
-from outrider.clock import Clock
 from outrider.config.power import PowerSection
+from outrider.protocol.wire import UNREADABLE
 from outrider.signals import Signal
-from outrider.site_commands import fill, run_command, unsafe_value
-from outrider.wire import UNREADABLE
+from outrider.system.clock import Clock
+from outrider.system.site_commands import fill, run_command, unsafe_value
 
 log = structlog.get_logger()
 

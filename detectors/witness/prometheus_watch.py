@@ -20,13 +20,14 @@ from detectors.prometheus.node_signals import NodeSignals
 from detectors.prometheus.screens import Metric, screens
 from detectors.prometheus.survey import read_samples, survey, uname_query, unseen_faults
 from detectors.prometheus.tracks import Reading
+from outrider.catalogue.codes import CodeBook
 from outrider.cli.plurals import counted
-from outrider.clock import Clock
 from outrider.config.prometheus import PrometheusSection
 from outrider.errors import OutriderError
 from outrider.fleet import Fleet
 from outrider.parsers.hostlist import compress
 from outrider.signals import Signal
+from outrider.system.clock import Clock
 
 log = structlog.get_logger()
 
@@ -63,6 +64,7 @@ class PrometheusWatch:
         with_agent: nodes whose agent this witness has heard. They are left to it, also if it falls
             silent: two sources of one counter would make it seem to grow.
         observe: gives a signal to the engine.
+        codes: the site's catalogue of Xids; None: Outrider's own.
 
     Raises:
         InputError: a file of the section cannot be used.
@@ -76,6 +78,7 @@ class PrometheusWatch:
         clock: Clock,
         with_agent: Container[str],
         observe: Callable[[Signal], None],
+        codes: CodeBook | None = None,
     ) -> None:
         self._store = Store(section)
         self._fleet = frozenset(node.node for node in fleet.nodes)
@@ -84,6 +87,7 @@ class PrometheusWatch:
         self._clock = clock
         self._with_agent = with_agent
         self._observe = observe
+        self._codes = codes or CodeBook()
         self._nodes = {one.node: _Node(NodeSignals(one.node, one)) for one in fleet.nodes}
         #: The last number of each screen for each target; None before the first reading.
         self._numbers: dict[str, dict[Target, float]] | None = None
@@ -229,6 +233,18 @@ class PrometheusWatch:
         nodes = counted(len(self._watched()), "node")
         return f"{nodes} without an agent cannot be watched: {self._store.name}: {self._error}"
 
+    def _undated_xids(self, nodes: set[str]) -> list[str]:
+        """Return a warning for each serious Xid that was there before the first reading."""
+        by_code: dict[int, set[str]] = {}
+        for name in nodes:
+            for code in self._nodes[name].signals.undated_xids():
+                by_code.setdefault(code, set()).add(name)
+        return [
+            f"Xid {code} of unknown age, and so no incident, is shown by {_listed(by_code[code])}"
+            for code in sorted(by_code)
+            if self._codes.xid(code).response in ("drain", "restart")
+        ]
+
     def warnings(self) -> list[str]:
         """Return what this witness does not see."""
         watched = self._watched()
@@ -243,6 +259,7 @@ class PrometheusWatch:
                 f"watched through Prometheus, without an agent: {_listed(seen)};"
                 f" not seen there: {', '.join(unseen)}"
             )
+            found += self._undated_xids(seen)
             if missing := watched - self._seen:
                 found.append(f"state unknown, no agent and no recent series: {_listed(missing)}")
             if waiting := watched & self._seen - seen:

@@ -14,14 +14,14 @@ from typing import Any, Final
 import msgspec
 
 from detectors.core.table_shares import eviction_candidates
+from detectors.ledger.views import JobStatus
 from detectors.witness.chart_data import ErrorSeries, GaugeSeries, RankWork, finite
 from detectors.witness.job_membership import RANK_SOURCES
-from detectors.witness.views import JobStatus
-from outrider.clock import Clock
 from outrider.fleet import Fleet
 from outrider.incidents import RESTARTING, Standstill
 from outrider.rank_environment import is_earlier_start, is_later_start
 from outrider.signals import Signal, as_figure, is_writing
+from outrider.system.clock import Clock
 
 #: Steps kept of one job: enough for a plot as wide as a screen; older ones are thinned out.
 POINTS_MAX = 2_000

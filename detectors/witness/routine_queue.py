@@ -15,8 +15,8 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from outrider.protocol.step_summaries import STEPS, is_routine, topics
 from outrider.signals import NUMBER, Signal
-from outrider.step_summaries import STEPS, is_routine, topics
 
 #: Part of the time that routine signals may take, and the longest time at once, seconds.
 TIME_SHARE: Final = 0.5

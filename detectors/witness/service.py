@@ -24,17 +24,8 @@ from msgspec.structs import replace
 
 from detectors.core.council import Council
 from detectors.core.engine import Engine
-from detectors.witness.api import agents, enrollment, operators, reports, teams
-from detectors.witness.api.server import Access, Pages, serve
-from detectors.witness.engine_memory_files import EngineMemoryFiles
-from detectors.witness.engine_runner import EngineRunner
-from detectors.witness.history.recorder import HistoryRecorder
-from detectors.witness.journal import AcknowledgedStore, Journal
-from detectors.witness.journal_retention import JournalRetention
-from detectors.witness.kept_commands import KeptCommands
-from detectors.witness.leader import Leader
-from detectors.witness.ledger import make_ledger
-from detectors.witness.ledger.protocol import (
+from detectors.ledger import make_ledger
+from detectors.ledger.protocol import (
     Control,
     Ledger,
     LedgerError,
@@ -42,6 +33,26 @@ from detectors.witness.ledger.protocol import (
     StoredIncident,
     encode_body,
 )
+from detectors.ledger.views import (
+    CouncilView,
+    OutOfService,
+    SiteStatus,
+    Training,
+    WitnessStatus,
+    read_leader_state,
+    read_view,
+)
+from detectors.witness.api import agents, enrollment, operators, reports, teams
+from detectors.witness.api.server import Access, Pages, serve
+from detectors.witness.engine_runner import EngineRunner
+from detectors.witness.history.recorder import HistoryRecorder
+from detectors.witness.leader import Leader
+from detectors.witness.local_state.acknowledged import AcknowledgedStore
+from detectors.witness.local_state.engine_memory_files import EngineMemoryFiles
+from detectors.witness.local_state.journal import Journal
+from detectors.witness.local_state.journal_retention import JournalRetention
+from detectors.witness.local_state.kept_commands import KeptCommands
+from detectors.witness.local_state.state_folder import mark_format
 from detectors.witness.metrics import (
     Metrics,
     Reading,
@@ -58,19 +69,8 @@ from detectors.witness.power import PowerProbes
 from detectors.witness.prometheus_watch import PrometheusWatch
 from detectors.witness.recent_state import RecentState
 from detectors.witness.routine_queue import RoutineQueue
-from detectors.witness.state_folder import mark_format
-from detectors.witness.views import (
-    CouncilView,
-    OutOfService,
-    SiteStatus,
-    Training,
-    WitnessStatus,
-    read_leader_state,
-    read_view,
-)
 from outrider import __version__
 from outrider.catalogue.codes import CodeBook
-from outrider.clock import Clock
 from outrider.config.agent import AgentSection
 from outrider.config.alerts import AlertsConfig
 from outrider.config.catalogue import CatalogueSection
@@ -82,12 +82,13 @@ from outrider.config.security import SecuritySection
 from outrider.config.site import Config, SiteSection, site_policy
 from outrider.config.targets import KubernetesTarget
 from outrider.config.witness import Member, WitnessSection
-from outrider.credentials import GENERATION_MAX, NodeKeys
 from outrider.errors import InputError, OutriderError
 from outrider.incidents import OPEN
+from outrider.protocol.credentials import GENERATION_MAX, NodeKeys
+from outrider.protocol.wire import HEARTBEAT_BYTES_MAX, WireError, unpack_heartbeat
 from outrider.signals import Signal, SignalData
-from outrider.tls import ReloadingContext, certificate_metrics, server_context
-from outrider.wire import HEARTBEAT_BYTES_MAX, WireError, unpack_heartbeat
+from outrider.system.clock import Clock
+from outrider.system.tls import ReloadingContext, certificate_metrics, server_context
 
 #: Datagrams read before the event loop continues with other work (about 2 ms).
 TURN_MAX = 256
@@ -269,7 +270,8 @@ class Witness:
         self.retention = JournalRetention(
             Path(self.section.state_dir) / name, self.section, self.ledger
         )
-        engine = Engine(fleet, policy, name, self.names, CodeBook(config.get(CatalogueSection)))
+        codes = CodeBook(config.get(CatalogueSection))
+        engine = Engine(fleet, policy, name, self.names, codes)
         self.engine = EngineRunner(
             engine,
             fleet,
@@ -309,7 +311,13 @@ class Witness:
         if (prometheus := config.get(PrometheusSection)).url:
             heard = self.recent_state.heard
             self.prometheus = PrometheusWatch(
-                prometheus, fleet, policy.gpu_slow_ratio, self.clock, heard, self.engine.observe
+                prometheus,
+                fleet,
+                policy.gpu_slow_ratio,
+                self.clock,
+                heard,
+                self.engine.observe,
+                codes,
             )
         self.intake = agents.SignalIntake(self.section.nodes_max)
         self.rights = NodeRights(

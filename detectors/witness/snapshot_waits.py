@@ -13,7 +13,7 @@ from typing import Final
 import msgspec
 
 from detectors.core.table_shares import eviction_candidates
-from detectors.witness.ledger.protocol import OutboxRow
+from detectors.ledger.protocol import OutboxRow
 from outrider.config.policy import Policy
 from outrider.signals import NUMBER, Signal
 

@@ -5,8 +5,8 @@ from typing import Final
 
 import msgspec
 
-from detectors.witness.incident_record import IncidentRecord, iso
-from detectors.witness.ledger.protocol import SNAPSHOT_TYPE, OrderTo, OutboxRow, StoredIncident
+from detectors.ledger.incident_record import IncidentRecord, iso
+from detectors.ledger.protocol import SNAPSHOT_TYPE, OrderTo, OutboxRow, StoredIncident
 from outrider.fleet import Fleet, Job
 from outrider.incidents import (
     Action,
@@ -19,9 +19,9 @@ from outrider.incidents import (
     RestartTarget,
     SnapshotTarget,
 )
+from outrider.protocol.wire import JsonObject, Order, rank_ranges
 from outrider.signals import Subject
 from outrider.standstill_text import full_text
-from outrider.wire import JsonObject, Order, rank_ranges
 
 #: Action -> webhook type (docs/reference/contracts.md).
 TYPES: Final[dict[ActionName, str]] = {

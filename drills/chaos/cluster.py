@@ -26,8 +26,8 @@ from drills.chaos.plan import (
     PlannedFault,
 )
 from drills.chaos.site import ChaosSite
+from outrider.protocol.wire import signal_id
 from outrider.signals import Signal
-from outrider.wire import signal_id
 
 RESTART: Final = "job.restart.requested"
 QUARANTINE: Final = "node.quarantine.requested"

@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from itertools import pairwise
 from typing import Final
 
-from detectors.witness.ledger.protocol import AuditRecord, Ledger, OutboxRow, StoredIncident
+from detectors.ledger.protocol import AuditRecord, Ledger, OutboxRow, StoredIncident
 from drills.chaos.cluster import QUARANTINE, RESTART, SNAPSHOT, ChaosCluster, ReceivedWebhook
 from drills.chaos.plan import WITNESSES
 

@@ -24,9 +24,9 @@ from typing import Final
 import aiohttp
 from aiohttp import web
 
-from detectors.witness import up
-from detectors.witness.ledger import make_ledger
-from detectors.witness.ledger.protocol import Ledger
+from detectors.ledger import make_ledger
+from detectors.ledger.protocol import Ledger
+from detectors.operators import up
 from drills.chaos.plan import NODES, SERVICES, WITNESSES, FailureKind, PlannedFailure
 from drills.chaos.site import WebhookHandler, write_config
 from drills.cluster.settings import free_members
@@ -34,8 +34,8 @@ from outrider.config.ledger import LedgerSection
 from outrider.config.security import SecuritySection
 from outrider.config.site import read_config
 from outrider.errors import OutriderError
+from outrider.protocol.wire import HEARTBEAT_VERSION, SENT_HEADER, Heartbeat, pack_heartbeat
 from outrider.signals import Signal, encode_batch
-from outrider.wire import HEARTBEAT_VERSION, SENT_HEADER, Heartbeat, pack_heartbeat
 
 ETCD_MEMBERS: Final = ("e1", "e2", "e3")
 #: How long the first start of all services may take on a busy machine, seconds.
@@ -47,8 +47,8 @@ PRELOADED: Final = [
     "alerts.schedulers.base",
     "alerts.targets.webhook",
     "dashboards.console.pages",
-    "detectors.witness.ledger.etcd",
-    "detectors.witness.ledger.sqlite",
+    "detectors.ledger.etcd",
+    "detectors.ledger.sqlite",
     "detectors.witness.service",
 ]
 _OF_THE_LEDGER: Final = (

@@ -5,7 +5,7 @@ import time
 from dataclasses import dataclass
 from typing import Final
 
-from detectors.witness.ledger.protocol import LedgerError
+from detectors.ledger.protocol import LedgerError
 from drills.chaos.cluster import ChaosCluster
 from drills.chaos.invariants import LedgerContents, Violation, unfinished, unrecovered, unsafe
 from drills.chaos.plan import ChaosPlan, FailureKind, FaultKind, PlannedFailure, PlannedFault

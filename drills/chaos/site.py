@@ -5,7 +5,7 @@ from contextlib import AbstractAsyncContextManager
 from pathlib import Path
 from typing import Protocol
 
-from detectors.witness.ledger.protocol import Ledger
+from detectors.ledger.protocol import Ledger
 from drills.chaos.plan import NODES, RESTARTS_MAX, SPARES, PlannedFailure
 from drills.cluster.settings import make_secrets, watch_settings
 from outrider.config.witness import Member

@@ -12,7 +12,7 @@ from typing import Final, assert_never
 
 import msgspec
 
-from detectors.witness.ledger.protocol import Control, Origin, StoredIncident, encode_body
+from detectors.ledger.protocol import Control, Origin, StoredIncident, encode_body
 from detectors.witness.operator_input import put_command
 from drills.chaos.cluster import ChaosCluster
 from drills.chaos.invariants import ROWS_MAX, Violation

@@ -30,14 +30,14 @@ from structlog.typing import EventDict
 
 from alerts.deliverer import Deliverer
 from alerts.sender import Attempt, classify_answer
-from detectors.witness.ledger.protocol import (
+from detectors.ledger.protocol import (
     Ledger,
     LedgerError,
     LedgerReplacedError,
     OutboxRow,
 )
-from detectors.witness.ledger.sqlite import SqliteLedger
-from detectors.witness.ledger.statements import prepare
+from detectors.ledger.sqlite import SqliteLedger
+from detectors.ledger.statements import prepare
 from detectors.witness.service import Witness
 from drills.chaos.plan import SERVICES, WITNESSES, ChaosPlan, FailureKind, PlannedFailure
 from drills.chaos.run import ChaosResult, play

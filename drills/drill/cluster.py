@@ -11,7 +11,7 @@ from typing import Any, Self
 import aiohttp
 import msgspec
 
-from detectors.witness.ledger.protocol import StoredIncident
+from detectors.ledger.protocol import StoredIncident
 from drills.accelerator import DEVICE_TYPE
 from drills.cluster.network import Relay
 from drills.drill.nodes import DrillNode

@@ -11,7 +11,7 @@ from collections.abc import Awaitable, Callable, Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
-from outrider.linux import die_with_parent
+from outrider.system.linux import die_with_parent
 
 #: How long a process may take to end after SIGTERM before SIGKILL, seconds.
 END_SECONDS = 5.0

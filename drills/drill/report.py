@@ -16,8 +16,8 @@ from typing import Any, Final
 import msgspec
 
 from alerts.schedulers.launcher import RESTART
-from detectors.witness.ledger.protocol import StoredIncident
-from detectors.witness.views import HistoryLine, IncidentView
+from detectors.ledger.protocol import StoredIncident
+from detectors.ledger.views import HistoryLine, IncidentView
 from drills.drill.records import RunRecords
 from drills.drill.scheduler import SchedulerEvent
 from drills.drill.single_faults import Expectation

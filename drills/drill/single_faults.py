@@ -17,7 +17,7 @@ from drills.drill.nodes import send_signal
 from drills.drill.processes import DrillError, until
 from drills.drill.records import newest_step
 from drills.drill.site import HARD_LIMIT_SECONDS, JOB, WITNESSES, Site
-from outrider.sdk.progress_page import CommandWriter, open_page
+from outrider.protocol.progress_page import CommandWriter, open_page
 
 #: The fault comes after this many steps and up to ten more; the detector needs a history of steps.
 FAULT_STEP = 35

@@ -26,12 +26,12 @@ import outrider
 from drills.accelerator import BACKEND, DEVICE_TYPE
 from drills.job import devices, preload
 from drills.job.findings import PROBE_SECONDS, Finding, read_finding, write_finding
-from outrider.linux import die_with_parent
-from outrider.sdk.area import CopyArea
-from outrider.sdk.pinning import Pinning
+from outrider.protocol.area import CopyArea
+from outrider.sdk.devices.pinning import Pinning
 from outrider.sdk.settings import Limits, RankIdentity, RunOptions
 from outrider.snapshots.errors import SnapshotError
 from outrider.snapshots.shard import read_shard
+from outrider.system.linux import die_with_parent
 
 #: Steps of both ranks. They also load all kernels, which may need an idle GPU.
 _STEPS: Final = 3

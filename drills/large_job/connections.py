@@ -14,7 +14,7 @@ from collectors.agent.spool import Spool
 from collectors.agent.transport import Headers
 from outrider.config.witness import Member
 from outrider.launcher.messages import FromLauncher, ToLauncher, decode_to_launcher, encode
-from outrider.wire import FORMAT_HEADER, Order, decode_orders
+from outrider.protocol.wire import FORMAT_HEADER, Order, decode_orders
 
 
 class Connection(asyncio.Protocol):

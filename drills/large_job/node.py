@@ -37,9 +37,9 @@ from outrider.config.policy import Policy
 from outrider.config.witness import Member
 from outrider.launcher import messages
 from outrider.launcher.agent_link import description_line, exit_line
-from outrider.sdk.cells import SideCell, TrainerCell
+from outrider.protocol.cells import SideCell, TrainerCell
+from outrider.protocol.wire import Order
 from outrider.signals import Signal, SignalData, encode_batch
-from outrider.wire import Order
 
 JOB: Final = "llm"
 GPUS: Final = 8

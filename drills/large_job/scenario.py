@@ -6,7 +6,7 @@ import time
 from collections.abc import AsyncIterator, Callable
 from typing import Final
 
-from detectors.witness.incident_record import read_records
+from detectors.ledger.incident_record import read_records
 from drills.drill.processes import until
 from drills.large_job.node import JOB, EmulatedNode
 from drills.large_job.site import SPARES, LargeSite, Usage, spread

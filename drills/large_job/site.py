@@ -23,10 +23,10 @@ from collectors.agent.heartbeats import HeartbeatSender, HeartbeatSocket
 from collectors.agent.loop import EventLoop
 from collectors.agent.partner import PartnerCopies, PartnerSettings
 from collectors.agent.slots import SlotTable
-from detectors.witness.ledger import make_ledger
-from detectors.witness.ledger.etcd import EtcdLedger
-from detectors.witness.ledger.protocol import StoredIncident
-from detectors.witness.views import SiteStatus
+from detectors.ledger import make_ledger
+from detectors.ledger.etcd import EtcdLedger
+from detectors.ledger.protocol import StoredIncident
+from detectors.ledger.views import SiteStatus
 from drills.cluster.settings import free_members, make_secrets, watch_settings
 from drills.drill import processes
 from drills.drill.processes import OUTRIDER, DrillError
@@ -34,8 +34,8 @@ from drills.large_job.node import GPUS, JOB, EmulatedNode, Surroundings
 from outrider.config.ledger import LedgerSection
 from outrider.config.security import SecuritySection, write_secret
 from outrider.config.site import read_config
-from outrider.credentials import AgentCredential
-from outrider.linux import die_with_parent
+from outrider.protocol.credentials import AgentCredential
+from outrider.system.linux import die_with_parent
 
 _Item = TypeVar("_Item")
 

@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Final, Literal, get_args
 
 from outrider.errors import InputError
-from outrider.wire import JsonObject
+from outrider.protocol.wire import JsonObject
 
 Response = Literal["ignore", "watch", "page", "drain", "restart"]
 Culprit = Literal[

@@ -12,9 +12,9 @@ from typing import Any, Final, TypeVar
 import msgspec
 
 from outrider.errors import InputError, OutriderError
+from outrider.protocol.wire import JsonObject
 from outrider.unknown_keys import hint
 from outrider.user_text import read_text
-from outrider.wire import JsonObject
 
 S = TypeVar("S", bound=msgspec.Struct)
 #: Position of a value: names of keys, and indexes in a list of tables.

@@ -12,17 +12,17 @@ from pathlib import Path
 
 import msgspec
 
-from outrider.atomic_files import replace_file
 from outrider.config.paths import SitePath
-from outrider.credentials import (
+from outrider.errors import InputError
+from outrider.formats import check_format, marked_format
+from outrider.protocol.credentials import (
     CREDENTIAL_FORMAT,
     EVERY_NODE,
     AgentCredential,
     NodeCredential,
     issue_credential,
 )
-from outrider.errors import InputError
-from outrider.formats import check_format, marked_format
+from outrider.system.atomic_files import replace_file
 
 
 class Team(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):

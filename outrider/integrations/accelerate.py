@@ -5,13 +5,13 @@ from typing import Any
 
 import outrider
 from outrider.integrations.hooks import LoopSteps, call_after, call_before
-from outrider.sdk import loader_hooks
-from outrider.sdk.frozen import freeze_plain, thaw
-from outrider.sdk.passes import OrderOnly
-from outrider.sdk.randomness import LoaderState
 from outrider.sdk.run import Run
-from outrider.sdk.sample_order import own_generators
-from outrider.sdk.twisters import TorchState
+from outrider.sdk.state import loader_hooks
+from outrider.sdk.state.frozen import freeze_plain, thaw
+from outrider.sdk.state.passes import OrderOnly
+from outrider.sdk.state.randomness import LoaderState
+from outrider.sdk.state.sample_order import own_generators
+from outrider.sdk.state.twisters import TorchState
 
 
 def attach(accelerator: Any, *, data: Any = None, steps_done: int = 0, **options: Any) -> Run:

@@ -81,7 +81,8 @@ class LoopSteps:
         """End a step that waits for a scheduler in vain; call it before the data moves on.
 
         The loop calls that scheduler at other times, such as once an epoch. Steps no longer wait
-        for it, and what it changes between two of them is recorded by `outrider.sdk.loop_state`.
+        for it, and what it changes between two of them is recorded by
+        `outrider.sdk.state.loop_state`.
         """
         if self._awaited:
             for key in self._awaited:

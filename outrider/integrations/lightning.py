@@ -16,11 +16,11 @@ import outrider
 from outrider.integrations.hooks import call_after
 from outrider.integrations.lightning_callbacks import CallbackStates
 from outrider.rank_environment import number_of
-from outrider.sdk import loader_hooks
 from outrider.sdk.log import info, warn_once
-from outrider.sdk.passes import OrderOnly
-from outrider.sdk.randomness import BETWEEN_STEPS, RandomGenerators, derive_seed
-from outrider.sdk.training_state import detached
+from outrider.sdk.state import loader_hooks
+from outrider.sdk.state.passes import OrderOnly
+from outrider.sdk.state.randomness import BETWEEN_STEPS, RandomGenerators, derive_seed
+from outrider.sdk.state.training_state import detached
 
 
 class OutriderCallback(Callback):  # type: ignore[misc]

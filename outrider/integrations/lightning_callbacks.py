@@ -9,7 +9,7 @@ from lightning.fabric.utilities.apply_func import move_data_to_device
 from lightning.pytorch import Callback, Trainer
 from lightning.pytorch.callbacks import BaseFinetuning, EarlyStopping, ModelCheckpoint, Timer
 
-from outrider.sdk.frozen import freeze, thaw
+from outrider.sdk.state.frozen import freeze, thaw
 
 #: States are read after each step, so a larger one is left out.
 _BYTES_MAX: Final = 1 << 14

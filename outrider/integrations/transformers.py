@@ -20,7 +20,7 @@ import outrider
 from outrider.integrations.hooks import with_seed
 from outrider.sdk.attaching import next_identity
 from outrider.sdk.log import info
-from outrider.sdk.restoring import newest_sound_step
+from outrider.sdk.restore.restoring import newest_sound_step
 from outrider.snapshots.errors import RestoreError
 
 #: The file that a Trainer reads its step from.

@@ -18,7 +18,7 @@ import msgspec
 from outrider.launcher.deputies import DEPUTIES
 from outrider.launcher.messages import RestartOrder, Start
 from outrider.rank_environment import MEMORY_DIR, RUN_DIR
-from outrider.safe_paths import check_listener
+from outrider.system.safe_paths import check_listener
 from outrider.timeout_order import SiteTimeouts
 
 #: Messages kept while the agent does not run.

@@ -24,8 +24,8 @@ import click
 
 from outrider.errors import InputError
 from outrider.launcher.agent_link import default_socket
-from outrider.linux import die_with_parent
 from outrider.rank_environment import first_attempt_in, job_name, launch_of, number_of, start_of
+from outrider.system.linux import die_with_parent
 
 if TYPE_CHECKING:
     from outrider.launcher.launch_plan import LaunchOptions

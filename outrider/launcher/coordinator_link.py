@@ -36,12 +36,12 @@ from outrider.launcher.messages import (
     decode_to_launcher,
     encode,
 )
-from outrider.site_commands import fill, run_command, unsafe_value
+from outrider.protocol.wire import UNREADABLE
 from outrider.snapshots import files
 from outrider.snapshots.errors import SnapshotError
 from outrider.snapshots.fence import raise_fence, read_fence
 from outrider.snapshots.layout import job_folder
-from outrider.wire import UNREADABLE
+from outrider.system.site_commands import fill, run_command, unsafe_value
 
 #: Longest line on a connection: a layout of 10,000 nodes.
 LINE_BYTES_MAX: Final = 8 << 20

@@ -36,7 +36,7 @@ from importlib.machinery import ModuleSpec, PathFinder
 from typing import Any, Final, NoReturn
 
 from outrider.launcher.checkpoint_use import CheckpointUse
-from outrider.linux import die_with_parent, show_command_line
+from outrider.system.linux import die_with_parent, show_command_line
 from outrider.timeout_order import SiteTimeouts, collective_warnings
 
 #: This program. `-P`: the current folder hides no module. `-u`: unbuffered, as under torchrun.

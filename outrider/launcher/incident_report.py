@@ -15,7 +15,7 @@ from outrider.config.security import SecuritySection
 from outrider.config.site import read_config
 from outrider.config.witness import WitnessSection
 from outrider.launcher.step_pauses import StepPauses
-from outrider.wire import UNREADABLE
+from outrider.protocol.wire import UNREADABLE
 
 POLL_SECONDS: Final = 1.0
 #: Faults after which the ranks' stacks are compared.

@@ -18,7 +18,7 @@ from outrider.launcher.coordinator import JobPlan
 from outrider.launcher.preloading import TORCH
 from outrider.parsers.hostlist import expand
 from outrider.rank_environment import number_of, start_of_attempt
-from outrider.site_commands import scontrol
+from outrider.system.site_commands import scontrol
 
 #: Port at which the first launcher coordinates, as with torchrun.
 PORT: Final = 29400

@@ -52,8 +52,8 @@ from outrider.launcher.messages import (
 )
 from outrider.launcher.output import RankOutput, last_lines
 from outrider.launcher.rank_memory import RankMemory
-from outrider.linux import free_ports
-from outrider.site_commands import scontrol
+from outrider.system.linux import free_ports
+from outrider.system.site_commands import scontrol
 
 #: Launchers that report a change of the job's spares to their agents.
 REPORTERS: Final = 3

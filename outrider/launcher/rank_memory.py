@@ -1,7 +1,7 @@
 """The files in memory that a launcher keeps for its ranks, from one attempt to the next.
 
 They are memfds: they do not count against the size of /dev/shm, and vanish with the launcher. Their
-content is described in `outrider.sdk.launcher_notes`.
+content is described in `outrider.protocol.launcher_notes`.
 """
 
 import os
@@ -11,8 +11,8 @@ from typing import Final
 
 from outrider.launcher.checkpoint_use import Evidence, read_evidence
 from outrider.launcher.messages import Checkpoints, Start
-from outrider.linux import memory_file
-from outrider.sdk.launcher_notes import COPIES_VARIABLE, NOTES_VARIABLE, Notes, read_notes
+from outrider.protocol.launcher_notes import COPIES_VARIABLE, NOTES_VARIABLE, Notes, read_notes
+from outrider.system.linux import memory_file
 
 #: A rank whose snapshot made no progress for this long is not writing, seconds.
 STALLED_SECONDS: Final = 5.0

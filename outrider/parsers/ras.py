@@ -10,7 +10,7 @@ import re
 from dataclasses import dataclass, field
 from typing import Any, Final
 
-from outrider.wire import JsonObject
+from outrider.protocol.wire import JsonObject
 
 RANKS_MAX: Final = 200_000
 LINE_CHARS_MAX: Final = 1000

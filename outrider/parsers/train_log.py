@@ -18,7 +18,8 @@ from outrider.parsers.job_messages import with_entry
 from outrider.parsers.line_filter import LineFilter
 from outrider.parsers.nccl import NCCL_GATES
 from outrider.parsers.prefixes import YEAR_UNKNOWN, last_message
-from outrider.parsers.train_log_errors import CUDA_GATES, ERROR_GATES, SCHEDULER_GATES
+from outrider.parsers.train_log_errors import CUDA_GATES, ERROR_GATES
+from outrider.parsers.train_log_job_end import SCHEDULER_GATES
 from outrider.parsers.train_log_launchers import LAUNCHER_GATES
 from outrider.parsers.train_log_progress import (
     LIFE_GATES,

@@ -24,7 +24,7 @@ import msgspec
 
 from outrider.parsers.kernel_log_prefix import begins_as_kernel_message, split_record
 from outrider.parsers.prefixes import visible_text
-from outrider.wire import UNREADABLE
+from outrider.protocol.wire import UNREADABLE
 
 #: Non-empty lines at the beginning of a log by which its form is recognised.
 LINES_TRIED: Final = 200

@@ -10,7 +10,7 @@ from typing import Any, Final, Literal
 
 from outrider.sdk.run import Run
 from outrider.sdk.settings import RankIdentity, RunOptions
-from outrider.sdk.training_state import TrainingState
+from outrider.sdk.state.training_state import TrainingState
 from outrider.snapshots.retention import KEEP
 
 _OBJECTS: Final = ("model", "optimizer", "scheduler", "scaler", "data", "sampler", "extra")

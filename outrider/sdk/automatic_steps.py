@@ -14,10 +14,11 @@ from collections import Counter
 from collections.abc import Callable, Mapping
 from typing import Any, Final
 
-from outrider.sdk import attaching, graph_captures
+from outrider.sdk import attaching
+from outrider.sdk.devices import graph_captures
 from outrider.sdk.log import warn_once
-from outrider.sdk.optimizers import AttachedOptimizer
 from outrider.sdk.run import Run
+from outrider.sdk.state.optimizers import AttachedOptimizer
 
 #: Module, class and method that get the logged figures as their first argument.
 _LOGGERS: Final = (

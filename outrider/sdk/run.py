@@ -14,36 +14,38 @@ from collections.abc import Iterable, Iterator, Mapping
 from types import TracebackType
 from typing import Any, Final
 
-from outrider.sdk import cells, launcher_notes, loader_time, run_identity
-from outrider.sdk.archiver import Archiver
-from outrider.sdk.area import SharedFile
-from outrider.sdk.copier import Copier
-from outrider.sdk.device import CopyDevice, CpuDevice, Mark, device_of
-from outrider.sdk.device_steps import DeviceSteps
-from outrider.sdk.failures import SigtermListener, describe_failure
+from outrider.protocol import cells, launcher_notes
+from outrider.protocol.area import SharedFile
+from outrider.sdk.devices.device import CopyDevice, CpuDevice, Mark, device_of
 from outrider.sdk.interrupts import DeferredInterrupt
 from outrider.sdk.log import NO_SNAPSHOTS, info, warn_once
-from outrider.sdk.loop_state import LoopState, StepCount
-from outrider.sdk.odd_steps import OddSteps
-from outrider.sdk.optimizers import has_hooks
-from outrider.sdk.own_work import OwnWork
-from outrider.sdk.parameter_changes import ParameterChanges
-from outrider.sdk.periodic import PeriodicSnapshots
-from outrider.sdk.progress import Boundary, Progress
-from outrider.sdk.randomness import RandomGenerators, SeedSource
-from outrider.sdk.rank_states import RankStates, proof_of
-from outrider.sdk.recorder import Recorder
-from outrider.sdk.reference_run import ReferenceRun
-from outrider.sdk.restoring import on_all_ranks
-from outrider.sdk.resume_check import LossCheck, probe_output
-from outrider.sdk.resuming import Resumer
+from outrider.sdk.restore.restoring import on_all_ranks
+from outrider.sdk.restore.resume_check import LossCheck, probe_output
+from outrider.sdk.restore.resuming import Resumer
+from outrider.sdk.save.archiver import Archiver
+from outrider.sdk.save.copier import Copier
+from outrider.sdk.save.device_steps import DeviceSteps
+from outrider.sdk.save.periodic import PeriodicSnapshots
+from outrider.sdk.save.recorder import Recorder
+from outrider.sdk.save.snapshotter import RankContext, Snapshotter
+from outrider.sdk.save.step_copier import StepCopier
+from outrider.sdk.save.writer_threads import SnapshotWriter
 from outrider.sdk.settings import RankIdentity, RunOptions
 from outrider.sdk.side_thread import SideThread
-from outrider.sdk.snapshotter import RankContext, Snapshotter
-from outrider.sdk.state_check import ReplicaCheck, StateHolders, next_record_step
-from outrider.sdk.step_copier import StepCopier
-from outrider.sdk.training_state import TrainingState
-from outrider.sdk.writer_threads import SnapshotWriter
+from outrider.sdk.state import run_identity
+from outrider.sdk.state.loop_state import LoopState, StepCount
+from outrider.sdk.state.optimizers import has_hooks
+from outrider.sdk.state.randomness import RandomGenerators, SeedSource
+from outrider.sdk.state.rank_states import RankStates, proof_of
+from outrider.sdk.state.state_check import ReplicaCheck, StateHolders, next_record_step
+from outrider.sdk.state.training_state import TrainingState
+from outrider.sdk.watch import loader_time
+from outrider.sdk.watch.failures import SigtermListener, describe_failure
+from outrider.sdk.watch.odd_steps import OddSteps
+from outrider.sdk.watch.own_work import OwnWork
+from outrider.sdk.watch.parameter_changes import ParameterChanges
+from outrider.sdk.watch.progress import Boundary, Progress
+from outrider.sdk.watch.reference_run import ReferenceRun
 from outrider.snapshots.errors import RestoreError, SnapshotError
 from outrider.snapshots.fence import check_fence
 from outrider.snapshots.layout import job_folder

@@ -11,7 +11,7 @@ from typing import Any, Literal
 
 from outrider import rank_environment
 from outrider.deprecation import renamed_fields, warn_renamed
-from outrider.sdk.launcher_notes import COPIES_VARIABLE
+from outrider.protocol.launcher_notes import COPIES_VARIABLE
 from outrider.sdk.log import warn_once
 from outrider.snapshots.layout import job_folder
 from outrider.snapshots.retention import KEEP

@@ -24,16 +24,17 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import Any, Final, TypedDict
 
-from outrider.safe_paths import check_listener
-from outrider.sdk import cells, graph_captures, progress_page
-from outrider.sdk.area import LAST_CELLS, CopyArea, SharedFile
-from outrider.sdk.failures import PeerTimeout, SigtermListener, StallDetector
+from outrider.protocol import cells, progress_page
+from outrider.protocol.area import LAST_CELLS, CopyArea, SharedFile
+from outrider.sdk.devices import graph_captures
 from outrider.sdk.log import warn_once
-from outrider.sdk.replays import ReplayOrder
+from outrider.sdk.restore.replays import ReplayOrder
+from outrider.sdk.save.snapshotter import RankContext, Snapshotter
 from outrider.sdk.settings import why_not_writable
-from outrider.sdk.snapshotter import RankContext, Snapshotter
-from outrider.sdk.stack_reporter import report_stacks
+from outrider.sdk.watch.failures import PeerTimeout, SigtermListener, StallDetector
+from outrider.sdk.watch.stack_reporter import report_stacks
 from outrider.snapshots.errors import SnapshotError
+from outrider.system.safe_paths import check_listener
 
 #: Events kept while there is no agent; the oldest are dropped.
 _EVENTS_MAX: Final = 500

@@ -26,7 +26,7 @@ from outrider.config.witness import HEARTBEAT_PORT, HTTP_PORT
 from outrider.errors import InputError
 from outrider.fleet import Fleet
 from outrider.parsers.hostlist import compress, expand
-from outrider.site_commands import scontrol
+from outrider.system.site_commands import scontrol
 from outrider.topology.discovered import DiscoveredSite, to_toml
 from outrider.topology.sources import slurm
 

@@ -4,7 +4,7 @@ import os
 from collections.abc import Iterable
 from pathlib import Path
 
-from outrider.atomic_files import replacing, sync_folder, temporary_beside
+from outrider.system.atomic_files import replacing, sync_folder, temporary_beside
 
 Chunk = bytes | memoryview
 #: A long file is synced on the way, so that no single call takes minutes on slow storage.

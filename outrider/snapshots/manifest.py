@@ -16,7 +16,7 @@ class RandomSource(TypedDict):
     Attributes:
         mode: `reseed`: derived from seed, slot and step; `rank`: from the rank's own seeds and the
             step; `saved`: the generators' state is in the shard; `recorded`: there too, and that of
-            a rank without a shard is kept apart (`outrider.sdk.rank_states`).
+            a rank without a shard is kept apart (`outrider.sdk.state.rank_states`).
         seed: only in mode `reseed`.
     """
 
@@ -46,7 +46,7 @@ class Fragment(NamedTuple):
 
 
 class RunFacts(TypedDict):
-    """What identifies a run (`outrider.sdk.run_identity`).
+    """What identifies a run (`outrider.sdk.state.run_identity`).
 
     Attributes:
         number: which `attach` of its process, from 1.

@@ -70,7 +70,7 @@ class RankInfo(NamedTuple):
     Attributes:
         node: on which it ran; empty: not known.
         every: how often its state could be copied without slowing the training.
-        seeds: of its random generators, if they are its own (`outrider.sdk.randomness`).
+        seeds: of its random generators, if they are its own (`outrider.sdk.state.randomness`).
         rack: of the node; empty: not known.
         copies_at: `address:port` at which the node keeps copies for others; empty: nowhere.
         always_copy: the script wants copies after each step also of states with replicas.

@@ -22,18 +22,18 @@ from typing import Any, Final
 import click
 import msgspec
 
-from outrider import pod_api
-from outrider.atomic_files import replace_file
 from outrider.cli.options import config_option, require_config
 from outrider.config.security import SecuritySection, credential_lines, replace_secret
 from outrider.config.site import Config, read_config
 from outrider.config.witness import Member, WitnessSection
-from outrider.credentials import NodeCredential
 from outrider.errors import InputError
 from outrider.fleet import Fleet, Node
+from outrider.protocol.credentials import NodeCredential
+from outrider.protocol.wire import JsonObject
+from outrider.system import pod_api
+from outrider.system.atomic_files import replace_file
 from outrider.topology.discovered import to_toml
 from outrider.topology.sources import kubernetes
-from outrider.wire import JsonObject
 
 #: How long the API is tried at the start, and the pause between two attempts, seconds.
 START_SECONDS: Final = 120.0

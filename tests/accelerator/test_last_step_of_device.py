@@ -15,9 +15,9 @@ import outrider
 from drills.accelerator import BACKEND, control
 from drills.accelerator.runtime import RUNTIME
 from drills.accelerator.watchdog import ErrorHandling
-from outrider.sdk import step_copier
-from outrider.sdk.area import EACH_STEP
-from outrider.sdk.device_steps import DeviceSteps
+from outrider.protocol.area import EACH_STEP
+from outrider.sdk.save import step_copier
+from outrider.sdk.save.device_steps import DeviceSteps
 from outrider.sdk.settings import Limits, RankIdentity, RunOptions
 from outrider.snapshots.errors import SnapshotError
 from outrider.snapshots.replicas import Holders

@@ -9,8 +9,9 @@ from device_steps import DEVICE, causes
 
 import outrider
 from drills.accelerator import BACKEND, control
-from outrider.sdk import own_work, progress_page
-from outrider.sdk.device import CpuDevice
+from outrider.protocol import progress_page
+from outrider.sdk.devices.device import CpuDevice
+from outrider.sdk.watch import own_work
 
 pytestmark = pytest.mark.real
 

@@ -15,10 +15,10 @@ from device_steps import DEVICE, causes, eventually, in_thread, log_lines
 import outrider
 from drills.accelerator import BACKEND, BACKEND_WITH_CPU, control
 from drills.accelerator.schedule import Schedule
-from outrider.sdk.area import CopyArea
-from outrider.sdk.device import CpuDevice, device_of
-from outrider.sdk.randomness import RandomGenerators
-from outrider.sdk.restoring import extremes
+from outrider.protocol.area import CopyArea
+from outrider.sdk.devices.device import CpuDevice, device_of
+from outrider.sdk.restore.restoring import extremes
+from outrider.sdk.state.randomness import RandomGenerators
 from outrider.snapshots.errors import SnapshotError
 from outrider.snapshots.shard import read_shard
 

@@ -11,7 +11,8 @@ from device_steps import DEVICE, causes, eventually, in_thread, log_lines
 
 import outrider
 from drills.accelerator import BACKEND, control
-from outrider.sdk import attaching, progress_page
+from outrider.protocol import progress_page
+from outrider.sdk import attaching
 from outrider.sdk.automatic_steps import AutomaticSteps
 from outrider.sdk.settings import Limits, RankIdentity, RunOptions
 from outrider.snapshots.errors import SnapshotError

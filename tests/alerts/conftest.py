@@ -10,7 +10,7 @@ from aiohttp.test_utils import TestServer
 from fakes import SECRET, Leader, Receiver
 
 from alerts.schedulers.kubernetes import KubernetesScheduler
-from detectors.witness.ledger import make_ledger
+from detectors.ledger import make_ledger
 from outrider.config.ledger import LedgerSection
 from outrider.config.targets import KubernetesTarget
 

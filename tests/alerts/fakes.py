@@ -12,7 +12,7 @@ from typing import Any
 from aiohttp import web
 
 from alerts.targets.webhook import verify
-from detectors.witness.ledger.protocol import Commit, ConflictError, Ledger, OutboxRow
+from detectors.ledger.protocol import Commit, ConflictError, Ledger, OutboxRow
 from outrider.config.ledger import LedgerSection
 from outrider.incidents import ResultDetail
 

@@ -18,7 +18,7 @@ from fakes import Leader, Receiver, row
 FORK_SERVER = """
 import os, sys
 import alerts.deliverer as deliverer
-import alerts.targets.webhook, detectors.witness.ledger.sqlite, aiohttp, standardwebhooks.webhooks
+import alerts.targets.webhook, detectors.ledger.sqlite, aiohttp, standardwebhooks.webhooks
 import asyncio, logging, structlog
 structlog.configure(wrapper_class=structlog.make_filtering_bound_logger(logging.ERROR))
 for _ in sys.stdin:

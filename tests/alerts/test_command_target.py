@@ -9,7 +9,7 @@ from fakes import row
 
 from alerts.targets.command import CommandSender
 from outrider.config.targets import CommandTarget
-from outrider.site_commands import run_command
+from outrider.system.site_commands import run_command
 
 #: Starts a process that outlives it and keeps its output open, like ssh's shared connection.
 CHILD = "import subprocess; subprocess.Popen([sys.executable, '-c', 'import time; time.sleep(45)'])"

@@ -13,8 +13,8 @@ from support.stored_incidents import encoded
 from alerts.deliverer import Deliverer
 from alerts.disabled_targets import CircuitBreaker, disabled_targets, enable_target
 from alerts.registry import make_senders
-from detectors.witness.ledger import make_ledger
-from detectors.witness.ledger.protocol import Control, Lease, Ledger
+from detectors.ledger import make_ledger
+from detectors.ledger.protocol import Control, Lease, Ledger
 from outrider.config.alerts import AlertsConfig
 from outrider.config.targets import Target
 from outrider.incidents import ResultDetail

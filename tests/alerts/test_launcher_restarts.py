@@ -10,7 +10,7 @@ from support.stored_incidents import encoded
 from alerts.deliverer import Deliverer
 from alerts.registry import make_senders
 from alerts.schedulers.launcher import LauncherRestarts
-from detectors.witness.ledger.protocol import Control
+from detectors.ledger.protocol import Control
 from outrider.config.alerts import AlertsConfig
 from outrider.config.targets import Target
 

@@ -12,8 +12,8 @@ import pytest
 from detectors.core.action_limits import DAY, HOUR
 from detectors.core.recovery import Recovery
 from detectors.core.state import ClusterState
-from detectors.witness.ledger import make_ledger, statements
-from detectors.witness.ledger.protocol import Commit, Ledger
+from detectors.ledger import make_ledger, statements
+from detectors.ledger.protocol import Commit, Ledger
 from outrider.config.ledger import LedgerSection
 from outrider.config.policy import Policy
 from outrider.fleet import Fleet, Job, Node

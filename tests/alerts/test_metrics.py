@@ -11,8 +11,8 @@ import pytest
 from fakes import Leader, row
 
 from alerts.deliverer import DelivererMetrics
+from detectors.ledger.protocol import LedgerError
 from detectors.witness.api import server
-from detectors.witness.ledger.protocol import LedgerError
 from drills.cluster.ports import free_port
 from outrider.config.alerts import AlertsConfig
 from outrider.errors import InputError

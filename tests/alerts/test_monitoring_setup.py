@@ -20,7 +20,7 @@ from fakes import until
 from test_alertmanager import Pager
 
 from alerts.commands import rules
-from detectors.witness.up import write_starter
+from detectors.operators.up import write_starter
 from drills.cluster.ports import free_port
 
 ROOT = Path(__file__).parents[2]

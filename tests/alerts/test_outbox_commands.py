@@ -33,8 +33,8 @@ from alerts.sender import Attempt
 from alerts.targets.notify import NotifySender
 from alerts.targets.webhook import signed_headers
 from alerts.webhook_schema import read_message, schema_text
-from detectors.witness.ledger import make_ledger
-from detectors.witness.views import IncidentView, read_view
+from detectors.ledger import make_ledger
+from detectors.ledger.views import IncidentView, read_view
 from outrider.catalogue import FAULTS
 from outrider.config.alerts import AlertsConfig, Redaction
 from outrider.config.ledger import LedgerSection

@@ -10,7 +10,7 @@ from fakes import Leader, row, until
 
 from alerts.registry import make_senders
 from alerts.sender import Attempt
-from detectors.witness.ledger.protocol import Control, Origin, encode_body
+from detectors.ledger.protocol import Control, Origin, encode_body
 from outrider.config.alerts import AlertsConfig
 from outrider.config.targets import NodeRepairTarget
 

@@ -4,7 +4,7 @@ from typing import Any
 
 from alerts.page_text import Page, incident_page
 from alerts.redact import Redactor
-from detectors.witness.views import IncidentView, read_view
+from detectors.ledger.views import IncidentView, read_view
 from outrider.config.alerts import AlertsConfig
 
 LIMIT = "limit: llm was restarted 5 times within 3600 s"

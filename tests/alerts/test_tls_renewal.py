@@ -17,11 +17,11 @@ from tls_files import Caller, Heard, authority, serial_of, signed
 from alerts.deliverer import DelivererMetrics
 from detectors.witness.service import Witness
 from drills.cluster.ports import free_port
-from outrider import tls
 from outrider.config.alerts import AlertsConfig
 from outrider.config.security import read_secrets, write_secret
 from outrider.config.site import read_config
-from outrider.tls import client_context, server_context
+from outrider.system import tls
+from outrider.system.tls import client_context, server_context
 
 pytestmark = pytest.mark.real
 

@@ -16,12 +16,12 @@ from alerts.sender import Attempt
 from detectors.core import incident_store
 from detectors.core.council import Council
 from detectors.core.standstills import Standstills
+from detectors.ledger import statements
+from detectors.ledger.protocol import Lease
+from detectors.ledger.sqlite import SqliteLedger
 from detectors.witness import leader
-from detectors.witness.journal import AcknowledgedStore
-from detectors.witness.ledger import statements
-from detectors.witness.ledger.protocol import Lease
-from detectors.witness.ledger.sqlite import SqliteLedger
 from detectors.witness.ledger_writes import LedgerWrites
+from detectors.witness.local_state.acknowledged import AcknowledgedStore
 from drills.chaos import run
 from drills.chaos.plan import Obstacle, make_plan
 from drills.chaos.site import write_config

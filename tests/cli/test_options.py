@@ -11,7 +11,7 @@ import click
 import pytest
 from click.testing import CliRunner
 
-from detectors.witness.up import write_starter
+from detectors.operators.up import write_starter
 from outrider.cli.options import DEFAULT_CONFIG
 from outrider.cli.shell import main
 

@@ -7,8 +7,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from detectors.witness.terminal_output import print_audit, print_incident, print_status
-from detectors.witness.views import AuditView, IncidentView, StatusView, read_view
+from detectors.ledger.views import AuditView, IncidentView, StatusView, read_view
+from detectors.operators.terminal_output import print_audit, print_incident, print_status
 from outrider.cli.shell import main, make_visible
 
 

@@ -23,9 +23,9 @@ from collectors.runtime.gpu_inventory import normalize_pci
 from collectors.runtime.pidfd import open_pidfd, process_start_ticks, read_exit_code
 from collectors.runtime.types import ChangeFilter, CollectorContext, Counters, RateLimiter
 from outrider.config.collectors import CollectorsSection
-from outrider.sdk.cells import SideCell, TrainerCell
+from outrider.protocol.cells import SideCell, TrainerCell
+from outrider.protocol.wire import Order
 from outrider.signals import Signal
-from outrider.wire import Order
 
 
 def reporter(step_seconds: float = 0.5) -> ProgressReporter:

@@ -20,7 +20,7 @@ from support.fake_witness import AgentClient
 import outrider
 from collectors.agent.spool import read_segment
 from outrider.config.security import write_secret
-from outrider.sdk import area, cells, progress_page
+from outrider.protocol import area, cells, progress_page
 
 pytestmark = pytest.mark.real
 

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 from support.emulated_node import EmulatedNode
 
-from detectors.witness.doctor import run_burn_in
+from detectors.operators.doctor import run_burn_in
 from outrider.config.site import read_config
 
 pytestmark = [

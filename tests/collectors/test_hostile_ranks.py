@@ -19,10 +19,10 @@ from support.fake_witness import AgentClient
 
 from collectors.agent.local_socket import EVENTS_BURST, EVENTS_PER_SECOND, JOB_NAMES_MAX, RANK_KINDS
 from collectors.agent.slots import SLOTS_MAX
-from outrider.linux import F_ADD_SEALS, F_SEAL_WRITE
-from outrider.sdk import area, progress_page
-from outrider.sdk.cells import SideCell
+from outrider.protocol import area, progress_page
+from outrider.protocol.cells import SideCell
 from outrider.signals import KINDS
+from outrider.system.linux import F_ADD_SEALS, F_SEAL_WRITE
 
 HOSTILE = 65534
 HONEST = 65533

@@ -9,8 +9,8 @@ import pytest
 from agent_site import Site
 from support.fake_witness import AgentClient
 
-from collectors.agent.metrics import ENDED_SECONDS, JOBS_MAX, JobMetrics
-from outrider.sdk import progress_page
+from collectors.agent.job_metrics import ENDED_SECONDS, JOBS_MAX, JobMetrics
+from outrider.protocol import progress_page
 from outrider.signals import Signal
 
 

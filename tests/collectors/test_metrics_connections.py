@@ -9,8 +9,9 @@ from collections.abc import Iterator
 import pytest
 
 from collectors.agent.loop import EventLoop
-from collectors.agent.metrics import REQUEST_SECONDS, SCRAPES_MAX, MetricsPage, MetricsServer
-from outrider.clock import ManualClock
+from collectors.agent.metrics import MetricsPage
+from collectors.agent.metrics_server import REQUEST_SECONDS, SCRAPES_MAX, MetricsServer
+from outrider.system.clock import ManualClock
 
 REQUEST = b"GET /metrics HTTP/1.0\r\nAuthorization: Bearer token\r\n\r\n"
 

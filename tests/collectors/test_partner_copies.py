@@ -22,9 +22,8 @@ from collectors.agent.partner_copies import (
 )
 from collectors.agent.slots import RankIdentity, SlotTable
 from outrider.config.witness import Member
-from outrider.credentials import issue_credential
-from outrider.sdk import area
-from outrider.sdk.copy_wire import (
+from outrider.protocol import area
+from outrider.protocol.copy_wire import (
     NONCE_BYTES,
     fetch_copy,
     receive,
@@ -32,6 +31,7 @@ from outrider.sdk.copy_wire import (
     receive_into,
     send_header,
 )
+from outrider.protocol.credentials import issue_credential
 from outrider.snapshots.digest import digest
 
 KEY = b"k" * 16

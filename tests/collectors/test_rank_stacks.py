@@ -10,7 +10,7 @@ import pytest
 from agent_site import Site
 from support.fake_witness import AgentClient
 
-from outrider.sdk.stack_reporter import format_stack
+from outrider.sdk.watch.stack_reporter import format_stack
 
 RANK = """
 import ctypes, os, sys, threading, time

@@ -7,7 +7,7 @@ import pytest
 from agent_site import Site
 from support.fake_witness import AgentClient
 
-from outrider.wire import ReplayPlan
+from outrider.protocol.wire import ReplayPlan
 
 
 @pytest.mark.real

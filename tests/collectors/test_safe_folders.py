@@ -26,8 +26,8 @@ from collectors.trainer import EventFolder
 from outrider.config.agent import AgentSection
 from outrider.config.collectors import CollectorsSection
 from outrider.errors import InputError
-from outrider.safe_paths import open_users_file, open_users_pipe
-from outrider.sdk import progress_page
+from outrider.protocol import progress_page
+from outrider.system.safe_paths import open_users_file, open_users_pipe
 
 #: Any other user; nothing of these tests needs an account.
 OTHER = 65534

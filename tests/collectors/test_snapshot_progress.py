@@ -11,10 +11,10 @@ from collectors.agent.lost_ranks import LostRankWriter
 from collectors.agent.ranks import ProgressReporter, RankManager
 from collectors.agent.slots import RESERVE_NOW_BYTES, RankIdentity, Slot, SlotTable
 from collectors.agent.snapshot_progress import SnapshotProgress
-from outrider.clock import ManualClock
-from outrider.sdk.cells import SideCell, TrainerCell
+from outrider.protocol.cells import SideCell, TrainerCell
+from outrider.protocol.wire import Order
 from outrider.signals import Signal
-from outrider.wire import Order
+from outrider.system.clock import ManualClock
 
 
 def test_passes_on_one_report_a_second_for_each_job_and_the_last_one() -> None:

@@ -10,8 +10,8 @@ from support.fake_witness import FakeWitness
 from collectors.agent.spool import Spool
 from collectors.agent.transport import WitnessLink
 from outrider.config.witness import Member
+from outrider.protocol.wire import Order
 from outrider.signals import Signal, decode_batch
-from outrider.wire import Order
 
 pytestmark = pytest.mark.real
 

@@ -10,7 +10,7 @@ import pytest
 from collectors.agent.ranks import RankManager
 from collectors.agent.slots import RankIdentity, SlotTable
 from collectors.runtime.pidfd import process_start_ticks
-from outrider.clock import ManualClock
+from outrider.system.clock import ManualClock
 
 
 @pytest.mark.parametrize(

@@ -21,10 +21,10 @@ from collectors.agent.ranks import RankManager
 from collectors.agent.slots import RankIdentity, SlotTable
 from collectors.agent.state import set_aside_foreign
 from collectors.processes import Process, RankProcess, of_first_user, select_ranks
-from outrider.clock import ManualClock
 from outrider.config import agent as agent_config
+from outrider.protocol.wire import Order
 from outrider.signals import Signal
-from outrider.wire import Order
+from outrider.system.clock import ManualClock
 
 OTHER = 65534
 as_root = pytest.mark.skipif(os.geteuid() != 0, reason="only root can give files to another user")

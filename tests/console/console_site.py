@@ -18,16 +18,15 @@ from aiohttp import web
 from support.stored_incidents import incident_write
 
 from dashboards.console.pages import StaticFiles, add_console
+from detectors.ledger.incident_record import iso
+from detectors.ledger.protocol import AuditRecord, Commit, Control, IncidentWrite
+from detectors.ledger.sqlite import SqliteLedger
+from detectors.ledger.views import SiteStatus, Training, WitnessStatus, read_leader_state
 from detectors.witness.api import operators, reports
 from detectors.witness.api.server import Access, Pages, Role, serve
-from detectors.witness.incident_record import iso
-from detectors.witness.ledger.protocol import AuditRecord, Commit, Control, IncidentWrite
-from detectors.witness.ledger.sqlite import SqliteLedger
 from detectors.witness.metrics import Histograms, Metrics
 from detectors.witness.recent_state import RecentState
-from detectors.witness.views import SiteStatus, Training, WitnessStatus, read_leader_state
 from drills.cluster.ports import free_port
-from outrider.clock import SystemClock
 from outrider.config.console import ConsoleSection
 from outrider.config.ledger import LedgerSection
 from outrider.config.policy import Policy
@@ -36,6 +35,7 @@ from outrider.config.site import Config, SiteSection
 from outrider.config.witness import Member, WitnessSection
 from outrider.fleet import Fleet, Job, Node
 from outrider.signals import Signal
+from outrider.system.clock import SystemClock
 
 VIEWER, OPERATOR, AGENT = "5e" * 16, "0f" * 16, "a9" * 16
 #: The longest possible lease; each write renews it.

@@ -17,8 +17,8 @@ from drills.cluster.settings import free_members, watch_settings
 from outrider.config.security import SecuritySection
 from outrider.config.site import read_config
 from outrider.config.witness import WitnessSection
+from outrider.protocol.wire import SENT_HEADER, signal_id
 from outrider.signals import Signal, encode_batch
-from outrider.wire import SENT_HEADER, signal_id
 
 pytestmark = pytest.mark.real
 pytest.importorskip("selenium", reason="selenium is not installed")

@@ -11,14 +11,14 @@ from dashboards.console.feed import (
     holds,
     state_letters,
 )
-from detectors.witness.node_states import incident_nodes
-from detectors.witness.views import (
+from detectors.ledger.views import (
     CouncilView,
     IncidentView,
     read_leader_state,
     read_view,
     read_views,
 )
+from detectors.witness.node_states import incident_nodes
 from outrider.fleet import Fleet, Node
 
 FLEET = Fleet(nodes=(Node(node="n1", rack="r1"), Node(node="n2", rack="r1")), spares=("n2",))

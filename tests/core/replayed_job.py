@@ -10,7 +10,7 @@ from core_cluster import Cluster, small_fleet
 
 from outrider.config.policy import Policy
 from outrider.incidents import Action, IncidentChange, RestartTarget
-from outrider.sdk.odd_steps import OddSteps
+from outrider.sdk.watch.odd_steps import OddSteps
 
 #: The step that is spoiled, on the rank of this node.
 STEP, RANK, NODE = 45, 2, "n3"

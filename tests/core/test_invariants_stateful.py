@@ -18,7 +18,7 @@ from support.examples import examples
 
 from detectors.core.council import Council
 from detectors.core.engine import Engine
-from detectors.core.rules.silent_nodes import SilenceRule
+from detectors.core.rules.hosts.silent_nodes import SilenceRule
 from outrider.config.policy import Policy
 from outrider.fleet import Fleet, Node
 from outrider.incidents import Action, IncidentChange, Vote, WitnessView

@@ -10,7 +10,7 @@ from core_cluster import Cluster, small_fleet
 from collectors.agent.ranks import ProgressReporter
 from detectors.core.engine import Engine
 from outrider.config.policy import Policy
-from outrider.sdk.cells import TrainerCell
+from outrider.protocol.cells import TrainerCell
 from outrider.signals import Signal
 
 STAGES = {"dp": ((0, 1), (2, 3), (4, 5), (6, 7))}

@@ -6,7 +6,7 @@ from hypothesis import strategies as st
 from support.examples import examples
 
 from detectors.core.rules.base import RuleContext
-from detectors.core.rules.unstable_nodes import CALM_SECONDS_MAX, UnstableNodeRule
+from detectors.core.rules.hosts.unstable_nodes import CALM_SECONDS_MAX, UnstableNodeRule
 from detectors.core.state import ClusterState
 from detectors.core.suspicions import SuspicionTable
 from outrider.config.policy import Policy

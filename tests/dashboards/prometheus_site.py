@@ -20,10 +20,12 @@ from alerts.deliverer import DelivererMetrics
 from alerts.rules.prometheus import rule_file
 from alerts.rules.recording import SLOW_INTERVAL
 from alerts.rules.yaml import dump
-from collectors.agent.metrics import JobMetrics, MetricFamily, MetricsPage, metric_family
+from collectors.agent.job_metrics import JobMetrics
+from collectors.agent.metrics import MetricFamily, MetricsPage, metric_family
 from collectors.scrape_targets import targets
 from detectors.core.council import Council
-from detectors.witness.incident_record import IncidentRecord, updated_record
+from detectors.ledger.incident_record import IncidentRecord, updated_record
+from detectors.ledger.views import JobStatus, read_leader_state
 from detectors.witness.metrics import (
     DecisionCounts,
     Metrics,
@@ -34,9 +36,7 @@ from detectors.witness.metrics import (
 )
 from detectors.witness.node_states import NodeStates
 from detectors.witness.recent_state import RecentState
-from detectors.witness.views import JobStatus, read_leader_state
 from drills.cluster.ports import free_port
-from outrider.clock import SystemClock
 from outrider.config.alerts import AlertsConfig
 from outrider.config.policy import Policy
 from outrider.fleet import Fleet, Node
@@ -50,6 +50,7 @@ from outrider.incidents import (
 )
 from outrider.metrics import AGENT_METRICS
 from outrider.signals import Signal, Subject
+from outrider.system.clock import SystemClock
 
 NODES = ("n1", "n2")
 #: Values of labels that dashboards select by; other labels have one value.

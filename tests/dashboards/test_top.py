@@ -20,7 +20,7 @@ from click.testing import CliRunner
 from rich.console import Console
 
 from dashboards.top import StepRates, screen, top
-from detectors.witness.views import JobLine, StatusView, read_view
+from detectors.ledger.views import JobLine, StatusView, read_view
 
 TOKEN = "0123456789abcdef" * 2
 

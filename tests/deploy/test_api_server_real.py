@@ -24,13 +24,12 @@ from alerts.schedulers.kube_api import KubeApi
 from alerts.schedulers.kubernetes import KubernetesScheduler
 from alerts.schedulers.node_reports import read_kubernetes
 from alerts.webhook_schema import Data
+from detectors.ledger import make_ledger
+from detectors.ledger.protocol import OutboxRow
 from detectors.witness.api.client import Client
-from detectors.witness.ledger import make_ledger
-from detectors.witness.ledger.protocol import OutboxRow
 from detectors.witness.service import Witness
 from drills.cluster.ports import free_port
 from drills.cluster.settings import free_members, make_secrets, watch_settings
-from outrider import pod_api
 from outrider.config.alerts import AlertsConfig
 from outrider.config.ledger import LedgerSection
 from outrider.config.security import SecuritySection
@@ -38,6 +37,7 @@ from outrider.config.site import read_config
 from outrider.config.targets import KubernetesTarget, NodeRepairTarget
 from outrider.errors import InputError
 from outrider.incidents import Replace
+from outrider.system import pod_api
 from outrider.topology.in_cluster import enroll
 
 PROGRAMS = (

@@ -13,8 +13,8 @@ from urllib.parse import parse_qs, urlparse
 
 import pytest
 
-from outrider import pod_api
 from outrider.errors import InputError
+from outrider.system import pod_api
 from outrider.topology import in_cluster
 
 #: Supervises a script in place of Outrider's command; node n0 is replaced by n1.

@@ -11,10 +11,12 @@ import pytest
 
 from alerts.webhook_schema import Data
 from detectors.core.engine import Engine
+from detectors.ledger import make_ledger
+from detectors.ledger.incident_record import read_records
+from detectors.witness.chart_data import ErrorSeries
 from detectors.witness.history.files import HistoryFiles
+from detectors.witness.history.node_log import NodeLog
 from detectors.witness.history.report import Period, site_report
-from detectors.witness.incident_record import read_records
-from detectors.witness.ledger import make_ledger
 from drills import demo
 from drills.demo import JOBS, NODES, DemoFleet, prepare
 from outrider.config.fleet import FleetSection
@@ -88,6 +90,23 @@ def test_faults_are_found_by_the_real_rules(fleet: DemoFleet, fault: str) -> Non
         observe(fleet.pending)
         found.update(str(out) for out in engine.advance(now))
     assert any(EXPECTED[fault] in text for text in found), found
+
+
+def test_readings_fill_the_charts_and_the_vendors_report_and_are_no_fault(fleet: DemoFleet) -> None:
+    engine = Engine(fleet.config.get(FleetSection).fleet(("w1",)), PolicySection(), "w1", ("w1",))
+    charts, log = ErrorSeries(), NodeLog(frozenset({"gpu-077"}))
+    for minute in range(200):
+        fleet.read_counts(["gpu-077"], minute)
+        fleet.identify_gpus(["gpu-077"])
+        for signal in fleet.pending:
+            assert validate(signal)[2] == 0
+            engine.observe(msgspec.structs.replace(signal, t=60.0 * minute), 60.0 * minute)
+            charts.add(60.0 * minute, signal)
+            log.add(signal, 60.0 * minute)
+        fleet.pending.clear()
+        assert not engine.suspicions.by_key
+    assert charts.charts().keys() == {"ecc_corrected", "nvlink", "rdma"}
+    assert sum("serial" in entry.values for entry in log.new) == demo.GPUS
 
 
 async def test_a_restart_without_a_spare_gets_a_repaired_node(

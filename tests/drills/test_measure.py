@@ -6,7 +6,7 @@ import msgspec
 import pytest
 from support.stored_incidents import encoded
 
-from detectors.witness.ledger.protocol import StoredIncident
+from detectors.ledger.protocol import StoredIncident
 from drills.drill.records import RankAttempt, RunRecords, StepRecord
 from drills.drill.report import CommittedSnapshot, DrillResult, Observations, measure
 from drills.drill.single_faults import EXPECTATIONS

@@ -20,7 +20,8 @@ from drills.drill.processes import OUTRIDER, end, start, until
 from drills.drill.records import newest_step, read_run
 from drills.drill.single_faults import wait_for_step
 from drills.drill.site import NODES, WITNESSES, Site
-from outrider import __version__, linux
+from outrider import __version__
+from outrider.system import linux
 
 pytestmark = pytest.mark.real
 LAST_RELEASE = "37a2955e"
@@ -88,6 +89,7 @@ class SiteOfServices(DrillCluster):
     async def restart(self, name, python):
         if name in self.services:
             await end(self.services[name])
+        # Both releases know this name.
         words = [*python, "-m", "detectors.witness.up", name, str(self.site.config_path())]
         self.services[name] = await start(words, self.site.folder / "logs" / f"{name}.log")
         if witness := name.partition(":")[2]:

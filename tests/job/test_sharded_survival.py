@@ -10,7 +10,7 @@ import pytest
 from job_stage import WORLD
 from sdk_fakes import until
 
-from outrider.sdk.lost_rank import LostRank, write_lost_rank
+from outrider.sdk.save.lost_rank import LostRank, write_lost_rank
 from outrider.snapshots import raise_fence
 
 pytestmark = pytest.mark.real

@@ -31,7 +31,12 @@ FAILS_ONCE = "raise SystemExit(3 if os.environ['OUTRIDER_ATTEMPT'] == '1' else 0
         (f"{LOADS_AND_REMOVES}\n{SAVES}", (), 0, "looked for"),
         (f"{STEPS}\nimport safetensors.torch", (), 3, "files written by safetensors"),
         (f"{STEPS}\nimport xml.dom.minidom", (), 0, "may begin from scratch"),
-        (f"import outrider.sdk.launcher_notes as n; n.note_resumes(); {SAVES}", (), 0, "1 of 3"),
+        (
+            f"import outrider.protocol.launcher_notes as n; n.note_resumes(); {SAVES}",
+            (),
+            0,
+            "1 of 3",
+        ),
     ],
 )
 def test_restart_depends_on_what_the_script_has_shown(

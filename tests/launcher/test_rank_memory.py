@@ -13,7 +13,7 @@ from outrider.launcher import messages
 from outrider.launcher.coordinator import KILL_SECONDS, WRITING_SECONDS_MAX
 from outrider.launcher.messages import Ended, Ping, RestartOrder
 from outrider.launcher.rank_memory import RankMemory
-from outrider.sdk.launcher_notes import COPIES_VARIABLE
+from outrider.protocol.launcher_notes import COPIES_VARIABLE
 from tests.launcher.test_coordinator import SimulatedJob
 from tests.support.launchers import SECONDS, Start, end
 
@@ -30,7 +30,7 @@ FIRST = messages.Start(
 )
 SLOW_WRITER = """
     import os, signal, time
-    from outrider.sdk.launcher_notes import note_writing
+    from outrider.protocol.launcher_notes import note_writing
     if os.environ["OUTRIDER_ATTEMPT"] == "1":
         if os.environ["RANK"] == "1":
             while not os.path.exists("ready"):
@@ -136,7 +136,7 @@ def test_copies_outlive_a_rank_unless_the_site_rolls_back(
 ) -> None:
     script = """
         import os, pathlib, time
-        from outrider.sdk import launcher_notes
+        from outrider.protocol import launcher_notes
         launcher_notes.note_resumes()
         copies = pathlib.Path(os.environ[launcher_notes.COPIES_VARIABLE])
         before = copies.read_text()

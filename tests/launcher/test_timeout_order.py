@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from detectors.witness.doctor import CheckedNode, check_timeouts
+from detectors.operators.doctor import CheckedNode, check_timeouts
 from outrider import timeout_order as order
 from outrider.config.site import read_config, site_timeouts
 

@@ -18,13 +18,13 @@ from detectors.replay.runner import Replay
 from detectors.witness.prometheus_watch import PrometheusWatch
 from detectors.witness.service import Witness
 from drills.cluster.settings import free_members, make_secrets, watch_settings
-from outrider.clock import ManualClock
 from outrider.config.policy import Policy
 from outrider.config.prometheus import PrometheusSection
 from outrider.config.site import read_config
 from outrider.fleet import Fleet, Node
 from outrider.incidents import Action, IncidentChange
 from outrider.signals import Signal
+from outrider.system.clock import ManualClock
 
 pytestmark = pytest.mark.real
 
@@ -112,6 +112,17 @@ async def test_parts_of_the_fleet_that_are_gone_from_the_start_are_found(
     async with watching(store_url, lost.t + HOUR, lost.node, cabled) as site:
         await site.read(3)
     assert sorted(site.confirmed()) == [(lost.node, "gpu.missing"), ("gpu-0020", "nic.down")]
+
+
+async def test_an_xid_from_before_the_start_is_a_warning_while_it_is_shown(
+    past_site: Site, store_url: str
+) -> None:
+    fault = past_site.planted[0]
+    async with watching(store_url, fault.t + 3 * HOUR - 900, fault.node) as site:
+        await site.read(1)
+        assert "Xid 79 of unknown age, and so no incident" in site.watch.warnings()[1]
+        await site.read(5, 400)
+        assert not any("Xid 79" in one for one in site.watch.warnings())
 
 
 async def test_a_node_without_series_is_unknown_and_never_lost(

@@ -9,8 +9,8 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
-from outrider.sdk import area, progress_page
-from outrider.sdk.cells import Command
+from outrider.protocol import area, progress_page
+from outrider.protocol.cells import Command
 from outrider.snapshots import replicas
 
 

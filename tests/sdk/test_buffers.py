@@ -2,7 +2,7 @@
 
 import torch
 
-from outrider.sdk.training_state import BufferCopies
+from outrider.sdk.state.training_state import BufferCopies
 
 LARGE = 600_000
 

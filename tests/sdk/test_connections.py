@@ -5,7 +5,7 @@ import socket
 
 import pytest
 
-from outrider.sdk.failures import VARIABLE, PeerTimeout, peer_timeout
+from outrider.sdk.watch.failures import VARIABLE, PeerTimeout, peer_timeout
 
 
 @pytest.mark.parametrize(

@@ -2,7 +2,7 @@
 
 import pytest
 
-from outrider.sdk.failures import StallDetector, describe_failure
+from outrider.sdk.watch.failures import StallDetector, describe_failure
 
 MS = 1_000_000
 

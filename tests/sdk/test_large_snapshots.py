@@ -11,9 +11,9 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 import torch
 
-from outrider.sdk import writer
-from outrider.sdk.area import CopyArea, Label
-from outrider.sdk.rank_states import RankStates, proof_of
+from outrider.protocol.area import CopyArea, Label
+from outrider.sdk.save import writer
+from outrider.sdk.state.rank_states import RankStates, proof_of
 from outrider.snapshots import holders, publish, replicas, turns
 from outrider.snapshots.commit_watch import CommitWatch
 from outrider.snapshots.errors import SnapshotError

@@ -11,7 +11,7 @@ from detectors.core.engine import Engine
 from outrider.config.policy import Policy
 from outrider.fleet import Fleet, Job, Node
 from outrider.incidents import Vote
-from outrider.sdk import progress_page
+from outrider.protocol import progress_page
 from outrider.sdk.settings import RankIdentity
 
 

@@ -6,8 +6,8 @@ import numpy
 import pytest
 import torch
 
-from outrider.sdk.randomness import RandomGenerators, derive_seed
-from outrider.sdk.twisters import TorchState
+from outrider.sdk.state.randomness import RandomGenerators, derive_seed
+from outrider.sdk.state.twisters import TorchState
 
 
 def test_seeds_differ_by_slot_step_and_position_and_never_change():

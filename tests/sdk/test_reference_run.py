@@ -4,9 +4,9 @@ from sdk_fakes import until
 
 import outrider
 from collectors.agent.ranks import ProgressReporter
-from outrider.sdk import progress_page
-from outrider.sdk.reference_run import ReferenceRun
+from outrider.protocol import progress_page
 from outrider.sdk.settings import RankIdentity
+from outrider.sdk.watch.reference_run import ReferenceRun
 
 
 def test_a_step_carries_the_loss_of_the_reference_between_its_reports(tmp_path):

@@ -10,8 +10,8 @@ import torch
 from sdk_fakes import FakeAgent, until
 
 import outrider
-from outrider.sdk.odd_steps import OddSteps
 from outrider.sdk.settings import RankIdentity, RunOptions
+from outrider.sdk.watch.odd_steps import OddSteps
 from outrider.snapshots.errors import SnapshotError
 from outrider.snapshots.fence import raise_fence
 from outrider.snapshots.going_back import REPLAYS, SET_ASIDE, read_replays

@@ -8,7 +8,7 @@ from sdk_fakes import FakeAgent, until
 
 import outrider
 from outrider.integrations.hooks import LoopSteps
-from outrider.sdk import periodic
+from outrider.sdk.save import periodic
 from outrider.sdk.settings import Limits, RankIdentity, RunOptions
 from outrider.snapshots import RestoreError
 from outrider.snapshots.archive import Archive

@@ -16,7 +16,7 @@ import torch.distributed as dist
 from support.forked_attempts import attempt, kill_after_copy, start
 
 import outrider
-from outrider.sdk import frozen, run_identity
+from outrider.sdk.state import frozen, run_identity
 from outrider.snapshots.restore import newest_step
 
 pytestmark = pytest.mark.real
@@ -144,7 +144,7 @@ def test_a_new_start_after_the_snapshots_were_removed_says_nothing(tmp_path):
 
 
 def test_a_job_without_an_interval_gets_periodic_snapshots(tmp_path, monkeypatch):
-    monkeypatch.setattr("outrider.sdk.periodic.AUTO_SECONDS_MIN", 1e-6)
+    monkeypatch.setattr("outrider.sdk.save.periodic.AUTO_SECONDS_MIN", 1e-6)
     attempt(tmp_path, training(kill_at=7))
     assert newest_step(tmp_path / "snapshots", "job") is not None
 
@@ -342,7 +342,7 @@ def test_ctrl_c_after_the_optimizer_waits_for_the_end_of_the_step(tmp_path, sign
 
 
 def test_periodic_snapshots_go_on_where_the_launcher_has_no_memory(tmp_path, monkeypatch):
-    monkeypatch.setattr("outrider.sdk.launcher_area.free_bytes", lambda: 0)
+    monkeypatch.setattr("outrider.sdk.save.launcher_area.free_bytes", lambda: 0)
     copies = tmp_path / "copies"
     copies.touch()
     attempt(tmp_path, training(4, close=False, save_every_steps=4), 1, copies)

@@ -18,8 +18,8 @@ import torch
 from sdk_fakes import FakeAgent, other_ranks_hold_the_same, until
 
 import outrider
-from outrider.sdk.area import CopyArea
-from outrider.sdk.copier import StateChangingError
+from outrider.protocol.area import CopyArea
+from outrider.sdk.save.copier import StateChangingError
 from outrider.sdk.settings import Limits, RankIdentity, RunOptions
 from outrider.snapshots import RestoreError, StaleFenceError, raise_fence
 from outrider.snapshots.restore import newest_step

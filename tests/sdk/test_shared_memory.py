@@ -7,8 +7,8 @@ import threading
 
 import pytest
 
-from outrider.sdk import area, cells, progress_page
-from outrider.sdk.area import CopyArea, Label
+from outrider.protocol import area, cells, progress_page
+from outrider.protocol.area import CopyArea, Label
 
 
 @pytest.fixture

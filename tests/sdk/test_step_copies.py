@@ -6,7 +6,8 @@ import pytest
 import torch
 
 import outrider
-from outrider.sdk import device, step_copier, writer_threads
+from outrider.sdk.devices import device
+from outrider.sdk.save import step_copier, writer_threads
 from outrider.sdk.settings import Limits, RankIdentity, RunOptions
 from outrider.snapshots.replicas import Holders
 from outrider.snapshots.shard import read_shard

@@ -8,9 +8,9 @@ from types import SimpleNamespace
 
 import pytest
 
-from outrider.sdk import loader_time
-from outrider.sdk.progress import to_number
-from outrider.sdk.training_state import TrainingState
+from outrider.sdk.state.training_state import TrainingState
+from outrider.sdk.watch import loader_time
+from outrider.sdk.watch.progress import to_number
 
 
 def test_reads_a_number_in_the_cpus_memory_without_a_warning(sdk_log):

@@ -437,7 +437,7 @@ def test_fingerprints_are_equal_for_equal_states_only():
         model(torch.ones(2, 100) * torch.arange(2)[:, None]).square().sum().backward()
         optimizer.step()
         change(model, optimizer)
-        subject = outrider.sdk.training_state.TrainingState(
+        subject = outrider.sdk.state.training_state.TrainingState(
             model=model,
             optimizer=optimizer,
             scheduler=None,

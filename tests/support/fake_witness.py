@@ -11,9 +11,9 @@ from pathlib import Path
 from typing import Any
 from urllib.parse import parse_qs, urlsplit
 
-from outrider import wire
+from outrider.protocol import wire
+from outrider.protocol.wire import UNREADABLE
 from outrider.signals import Signal, decode_batch
-from outrider.wire import UNREADABLE
 
 
 class FakeWitness:
@@ -59,7 +59,7 @@ class FakeWitness:
                 caller.shutdown(socket.SHUT_RDWR)
 
     def order(self, **fields: Any) -> None:
-        """Add an order, with the fields of `outrider.wire.Order`."""
+        """Add an order, with the fields of `outrider.protocol.wire.Order`."""
         with self.changed:
             self._orders.append(wire.Order(**fields))
             self.changed.notify_all()

@@ -14,8 +14,8 @@ from pathlib import Path
 import torch
 import torch._dynamo  # the first optimizer imports it; not once for each fork
 
+from outrider.protocol.launcher_notes import COPIES_VARIABLE
 from outrider.sdk import attaching, log
-from outrider.sdk.launcher_notes import COPIES_VARIABLE
 
 
 def start(folder: Path, train, number=1, copies="", arguments=(), **variables):

@@ -18,8 +18,8 @@ import aiohttp
 import msgspec
 from msgspec.structs import replace
 
-from detectors.witness.ledger.protocol import LedgerClock
-from detectors.witness.ledger.sqlite import SqliteLedger
+from detectors.ledger.protocol import LedgerClock
+from detectors.ledger.sqlite import SqliteLedger
 from detectors.witness.service import Witness
 from drills.cluster.settings import free_members, make_secrets, watch_settings
 from outrider.config.ledger import LedgerSection
@@ -27,8 +27,8 @@ from outrider.config.security import SecuritySection
 from outrider.config.site import read_config
 from outrider.fleet import Job
 from outrider.incidents import Verdict, Vote, WitnessView
+from outrider.protocol.wire import SENT_HEADER, signal_id
 from outrider.signals import KINDS, PAYLOADS, PHASES, Signal, encode_batch
-from outrider.wire import SENT_HEADER, signal_id
 
 ATTACKER = "n1"
 NODES = ("n1", "n2", "n3", "n4", "n5", "n6")

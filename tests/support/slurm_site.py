@@ -20,7 +20,7 @@ from typing import Any
 import pytest
 from support.slurm_cluster import SlurmCluster
 
-from detectors.witness.views import IncidentView, StatusView, read_view
+from detectors.ledger.views import IncidentView, StatusView, read_view
 from drills.cluster.ports import free_port
 from drills.cluster.settings import free_members, make_secrets, watch_settings
 
@@ -198,7 +198,7 @@ rank_map_dir = "{self.folder}/ranks"
 
     def restart_witnesses(self, name: str = "") -> None:
         """Kill one witness, or all at once; `outrider up` starts them again."""
-        mark = b"detectors.witness.up\0witness:" + name.encode()
+        mark = b"detectors.operators.up\0witness:" + name.encode()
         for entry in Path("/proc").iterdir():
             with contextlib.suppress(OSError):
                 command = (entry / "cmdline").read_bytes() if entry.name.isdecimal() else b""

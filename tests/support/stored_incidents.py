@@ -4,7 +4,7 @@ from typing import Any
 
 import msgspec
 
-from detectors.witness.ledger.protocol import IncidentWrite, Ledger, StoredIncident
+from detectors.ledger.protocol import IncidentWrite, Ledger, StoredIncident
 
 
 def encoded(value: Any) -> msgspec.Raw:

@@ -4,8 +4,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from outrider import wire
-from outrider.credentials import NodeCredential, NodeKeys, issue_credential
+from outrider.protocol import wire
+from outrider.protocol.credentials import NodeCredential, NodeKeys, issue_credential
 
 KEY, OTHER = b"k" * 32, b"o" * 32
 OWN = issue_credential(KEY, "gpu-17", 1000)

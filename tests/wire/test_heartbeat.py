@@ -5,7 +5,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from outrider import wire
+from outrider.protocol import wire
 
 KEY = b"k" * 32
 OTHER = b"o" * 32

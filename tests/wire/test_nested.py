@@ -16,10 +16,10 @@ from collectors.agent.local_socket import LocalSocketServer, decode_line
 from collectors.agent.loop import EventLoop
 from collectors.provider import _parse_object
 from collectors.runtime.types import CollectorError
+from detectors.ledger.views import CouncilView, read_leader_state
 from detectors.replay.trace import read_header, read_signals
-from detectors.witness.views import CouncilView, read_leader_state
-from outrider import wire
 from outrider.errors import InputError
+from outrider.protocol import wire
 from outrider.signals import Signal, decode_batch
 
 DEEP = b"[" * 3000 + b"]" * 3000
@@ -125,7 +125,7 @@ def test_a_witness_can_read_every_event_that_the_agent_accepts() -> None:
 
 @pytest.mark.parametrize("package", ["outrider", "collectors", "detectors", "alerts", "dashboards"])
 def test_no_handler_catches_msgspec_errors_only(package: str) -> None:
-    """`outrider.wire.UNREADABLE` has all errors that decoding may raise.
+    """`outrider.protocol.wire.UNREADABLE` has all errors that decoding may raise.
 
     To convert what is decoded already is another matter.
     """

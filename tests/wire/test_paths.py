@@ -10,7 +10,7 @@ from typing import Any
 import msgspec
 import pytest
 
-from detectors.witness.ledger.sqlite import SqliteLedger
+from detectors.ledger.sqlite import SqliteLedger
 from outrider.cli.shell import main
 from outrider.config.ledger import LedgerSection
 from outrider.config.paths import path_fields

@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 from collectors.agent.outgoing import EXPECTED_SECONDS, OutgoingSignals
 from detectors.witness.api.agents import SignalIntake
 from detectors.witness.api.turns import has_fault
-from outrider.restart_summaries import RANKS, expand
+from outrider.protocol.restart_summaries import RANKS, expand
 from outrider.signals import Signal, encode_batch
 
 FORMS = [

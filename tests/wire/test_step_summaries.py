@@ -7,8 +7,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from outrider.protocol.step_summaries import STEPS, check, expand, is_routine, summarize
 from outrider.signals import Signal, decode_batch, encode_batch
-from outrider.step_summaries import STEPS, check, expand, is_routine, summarize
 
 FIGURES = st.dictionaries(
     st.sampled_from(["loss", "step_s", "lr"]), st.sampled_from([0.0, 2.5, 1e-9]), min_size=2

@@ -6,13 +6,13 @@ from pathlib import Path
 import pytest
 from witness_doubles import FLEET, Office
 
-from detectors.witness.journal import Journal
-from detectors.witness.ledger.sqlite import SqliteLedger
+from detectors.ledger.sqlite import SqliteLedger
+from detectors.witness.local_state.journal import Journal
 from detectors.witness.service import Witness
-from outrider.clock import ManualClock
 from outrider.config.ledger import LedgerSection
 from outrider.config.security import write_secret
 from outrider.config.site import read_config
+from outrider.system.clock import ManualClock
 
 
 @pytest.fixture

@@ -19,17 +19,17 @@ from support.stored_incidents import encoded
 from witness_doubles import FakeEngine
 
 from detectors.core.council import Council
+from detectors.ledger.protocol import Commit, Control, LedgerError
+from detectors.ledger.sqlite import SqliteLedger
 from detectors.witness.engine_runner import EngineRunner
-from detectors.witness.journal import Journal
 from detectors.witness.leader import Leader
-from detectors.witness.ledger.protocol import Commit, Control, LedgerError
-from detectors.witness.ledger.sqlite import SqliteLedger
-from outrider.clock import ManualClock
+from detectors.witness.local_state.journal import Journal
 from outrider.config.ledger import LedgerSection
 from outrider.config.policy import Policy
 from outrider.fleet import Fleet, Job, Node
 from outrider.incidents import ResultDetail, Verdict, Vote, WitnessView
 from outrider.signals import Signal
+from outrider.system.clock import ManualClock
 
 WITNESSES = ("w1", "w2", "w3")
 NODES = [f"n{number}" for number in range(1, 13)]

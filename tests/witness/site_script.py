@@ -10,11 +10,11 @@ from simulated_site import FLEET, LIFE, NODES, WITNESSES, Drop, ReportedFault, S
 from support.stored_incidents import encoded, read_incidents
 from support.votes import make_vote
 
-from detectors.witness.ledger.protocol import Control
-from outrider.clock import ManualClock
+from detectors.ledger.protocol import Control
 from outrider.config.policy import Policy
 from outrider.incidents import Evidence, VoteDetails, vote_key
 from outrider.signals import Signal, Subject
+from outrider.system.clock import ManualClock
 
 #: Events of one script: two minutes on average.
 EVENTS = 24

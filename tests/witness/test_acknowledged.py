@@ -11,26 +11,26 @@ from msgspec.structs import replace
 from support.votes import make_vote
 from witness_doubles import FLEET, FakeEngine
 
+from detectors.ledger.protocol import LedgerError
+from detectors.ledger.sqlite import SqliteLedger
 from detectors.witness.engine_runner import EngineRunner
-from detectors.witness.journal import (
+from detectors.witness.local_state.acknowledged import (
     RECALLED_SECONDS,
     SIGNAL_KEPT_SECONDS,
     SIGNALS_OF_NODE_MAX,
     VOTE_KEPT_SECONDS,
     AcknowledgedStore,
-    Journal,
 )
-from detectors.witness.ledger.protocol import LedgerError
-from detectors.witness.ledger.sqlite import SqliteLedger
+from detectors.witness.local_state.journal import Journal
 from detectors.witness.service import Witness
 from drills.chaos.site import write_config
 from drills.cluster.settings import free_members
-from outrider.clock import ManualClock
 from outrider.config.ledger import LedgerSection
 from outrider.config.security import SecuritySection
 from outrider.config.site import Config, read_config
 from outrider.incidents import Verdict, Vote, VoteDetails, WitnessView, confirmation
 from outrider.signals import Signal, Subject, encode_batch
+from outrider.system.clock import ManualClock
 
 
 class FullLedger(SqliteLedger):

@@ -22,10 +22,10 @@ from site_script import live
 from support.stored_incidents import read_incident, read_incidents
 from witness_doubles import CaughtUp
 
-from detectors.witness.ledger import etcd, etcd_replica, protocol, sqlite, statements
-from detectors.witness.ledger.etcd import EtcdLedger
-from outrider.clock import ManualClock
+from detectors.ledger import etcd, etcd_replica, protocol, sqlite, statements
+from detectors.ledger.etcd import EtcdLedger
 from outrider.config.ledger import LedgerSection
+from outrider.system.clock import ManualClock
 
 #: Scripts that are played, six times each, and the first of them; a night may play more.
 SCRIPTS, FIRST = int(os.environ.get("SITE_SCRIPTS", "6")), int(os.environ.get("SITE_FIRST", "0"))

@@ -11,14 +11,14 @@ from typing import Any
 import msgspec
 import pytest
 
-from detectors.witness import doctor
-from detectors.witness.doctor import (
+from detectors.operators import doctor
+from detectors.operators.doctor import (
     CheckedNode,
     CheckResult,
     check_memory_folder,
     check_snapshot_folder,
 )
-from detectors.witness.up import write_starter
+from detectors.operators.up import write_starter
 from drills.cluster.ports import free_port
 from outrider.config.agent import AgentSection
 from outrider.config.alerts import AlertsConfig
@@ -29,7 +29,7 @@ from outrider.config.site import Config, SiteSection, read_config
 from outrider.config.snapshots import SnapshotsSection
 from outrider.config.targets import Target
 from outrider.config.witness import Member, WitnessSection
-from outrider.credentials import EVERY_NODE, NodeKeys
+from outrider.protocol.credentials import EVERY_NODE, NodeKeys
 
 
 @pytest.fixture

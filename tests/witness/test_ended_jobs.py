@@ -13,19 +13,19 @@ from witness_doubles import FLEET, FakeEngine
 from detectors.core.council import Council
 from detectors.core.engine import Engine
 from detectors.core.state import ClusterState, JobState
+from detectors.ledger.sqlite import SqliteLedger
+from detectors.ledger.views import StatusView, read_view
+from detectors.operators.terminal_output import print_status
 from detectors.witness.engine_runner import EngineRunner
-from detectors.witness.journal import Journal
-from detectors.witness.ledger.sqlite import SqliteLedger
+from detectors.witness.local_state.journal import Journal
 from detectors.witness.recent_state import KEPT_SECONDS, QUIET_SECONDS, UNHEARD_SECONDS, RecentState
 from detectors.witness.service import Witness
-from detectors.witness.terminal_output import print_status
-from detectors.witness.views import StatusView, read_view
 from drills.cluster.settings import free_members, make_secrets, watch_settings
-from outrider.clock import ManualClock
 from outrider.config.policy import Policy
 from outrider.config.site import read_config
 from outrider.fleet import Fleet, Job
 from outrider.signals import JobPayload, Signal, validate
+from outrider.system.clock import ManualClock
 
 
 def job(attempt: int = 1, source: str = "agent") -> Signal:

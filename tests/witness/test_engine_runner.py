@@ -11,12 +11,12 @@ import pytest
 from support.votes import make_vote
 from witness_doubles import FLEET, FakeEngine
 
+from detectors.ledger.sqlite import SqliteLedger
 from detectors.witness.engine_runner import EngineRunner
-from detectors.witness.journal import Journal, Ring
-from detectors.witness.ledger.sqlite import SqliteLedger
-from outrider.clock import ManualClock
+from detectors.witness.local_state.journal import Journal, Ring
 from outrider.incidents import CopyRequest, ProbeRequest, Vote
 from outrider.signals import Signal
+from outrider.system.clock import ManualClock
 
 
 @pytest.fixture

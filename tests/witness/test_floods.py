@@ -12,12 +12,12 @@ import pytest
 from aiohttp import web
 from tls_files import authority, signed
 
+from detectors.ledger.sqlite import SqliteLedger
+from detectors.ledger.views import SiteStatus
 from detectors.witness.api import server
 from detectors.witness.api.server import Access, Pages, Role, answer, serve
-from detectors.witness.ledger.sqlite import SqliteLedger
-from detectors.witness.views import SiteStatus
 from outrider.config.site import Config
-from outrider.tls import server_context
+from outrider.system.tls import server_context
 
 TOKEN = "a" * 32
 

@@ -6,10 +6,10 @@ from collections.abc import Iterator
 import pytest
 
 from detectors.witness.service import HeartbeatReceiver
-from outrider.clock import ManualClock
 from outrider.errors import OutriderError
+from outrider.protocol.wire import Heartbeat, pack_heartbeat
 from outrider.signals import Signal
-from outrider.wire import Heartbeat, pack_heartbeat
+from outrider.system.clock import ManualClock
 
 KEY = b"k" * 32
 

@@ -20,7 +20,7 @@ from support.hostile_node import (
     many_names,
 )
 
-from detectors.witness.ledger.protocol import Control
+from detectors.ledger.protocol import Control
 from outrider.signals import Signal, encode_batch
 
 REQUESTS = int(os.environ.get("OUTRIDER_HOSTILE_REQUESTS", "2500"))

@@ -10,10 +10,10 @@ from simulated_site import WITNESSES, AtOnce, SimulatedSite
 from site_script import suspect
 from support.stored_incidents import encoded, read_incident, read_incidents
 
-from detectors.witness.ledger import protocol, sqlite, statements
-from detectors.witness.ledger.protocol import Control
-from outrider.clock import ManualClock
+from detectors.ledger import protocol, sqlite, statements
+from detectors.ledger.protocol import Control
 from outrider.config.policy import Mode, Policy
+from outrider.system.clock import ManualClock
 
 Start = Callable[[Policy], Awaitable[SimulatedSite]]
 

@@ -4,8 +4,8 @@ import msgspec
 import pytest
 
 from detectors.witness.api.agents import RateLimit, SignalIntake
+from outrider.protocol.wire import signal_id
 from outrider.signals import Signal, encode_batch
-from outrider.wire import signal_id
 
 
 def batch(*numbers: int, boot: str = "b1", t: float = 50.0) -> bytes:

@@ -8,12 +8,12 @@ from hypothesis import given
 from hypothesis import strategies as st
 from witness_doubles import FLEET, FakeEngine
 
+from detectors.ledger.sqlite import SqliteLedger
 from detectors.witness.engine_runner import EngineRunner
 from detectors.witness.job_membership import JOBS_MAX, JobAssembler
-from detectors.witness.journal import Journal
-from detectors.witness.ledger.sqlite import SqliteLedger
-from outrider.clock import ManualClock
+from detectors.witness.local_state.journal import Journal
 from outrider.signals import Signal
+from outrider.system.clock import ManualClock
 
 
 def report(

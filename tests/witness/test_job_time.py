@@ -8,10 +8,10 @@ from witness_doubles import FLEET
 from detectors.witness.history import node_log
 from detectors.witness.history.recorder import HistoryRecorder
 from detectors.witness.recent_state import RecentState
-from outrider.clock import ManualClock
 from outrider.fleet import Fleet
 from outrider.formats import LaterFormatError
 from outrider.signals import Signal
+from outrider.system.clock import ManualClock
 
 
 class Site:
@@ -84,6 +84,16 @@ async def test_only_new_steps_count_as_training(site):
     expected = {"start": 30, "train": 160, "restart": 40, "redo": 30, "pause": 60}
     assert await site.seconds() == expected
     assert site.goodput() == pytest.approx(0.5)
+
+
+async def test_a_slow_pace_before_a_restart_is_not_taken_for_that_after_it(site):
+    for step in range(30):
+        site.wait(25)
+        site.tell("step", step, step_s=25.0)
+    site.start(2)
+    site.wait(20)
+    site.train(30, 31)
+    assert await site.seconds() == {"train": 770, "restart": 20}
 
 
 async def test_a_job_that_reports_every_tenth_step_has_no_pauses(site):

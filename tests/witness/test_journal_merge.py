@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from detectors.witness.journal import Journal, merge
+from detectors.witness.local_state.journal import Journal, merge
 from outrider.errors import InputError
 from outrider.signals import Signal
 

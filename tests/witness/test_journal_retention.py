@@ -7,12 +7,12 @@ import time
 import msgspec
 import pytest
 
-from detectors.witness import journal as journal_module
-from detectors.witness.incident_record import iso
-from detectors.witness.journal import Journal
-from detectors.witness.journal_files import SIGNALS, closed_files, merge
-from detectors.witness.journal_retention import JournalRetention
-from detectors.witness.ledger.protocol import StoredIncident
+from detectors.ledger.incident_record import iso
+from detectors.ledger.protocol import StoredIncident
+from detectors.witness.local_state import journal as journal_module
+from detectors.witness.local_state.journal import Journal
+from detectors.witness.local_state.journal_files import SIGNALS, closed_files, merge
+from detectors.witness.local_state.journal_retention import JournalRetention
 from outrider.config.witness import WitnessSection
 from outrider.errors import InputError
 from outrider.fleet import Fleet

@@ -7,9 +7,9 @@ from pathlib import Path
 import pytest
 from support.hostile_node import AttackedSite
 
-from detectors.witness.ledger.protocol import Control, Origin, encode_body
+from detectors.ledger.protocol import Control, Origin, encode_body
 from outrider.config.ledger import LedgerSection
-from outrider.credentials import GENERATION_MAX
+from outrider.protocol.credentials import GENERATION_MAX
 from outrider.signals import Signal
 
 

@@ -6,12 +6,12 @@ import msgspec
 import pytest
 from test_node_rights import Site, description, membership
 
+from detectors.ledger.protocol import OrderTo
 from detectors.witness.job_descriptions import BatchDecoder
 from detectors.witness.job_membership import typed_job
-from detectors.witness.ledger.protocol import OrderTo
 from detectors.witness.order_board import OrderBoard
+from outrider.protocol.wire import FORMAT, Order, decode_orders, rank_ranges
 from outrider.signals import Signal, encode_batch
-from outrider.wire import FORMAT, Order, decode_orders, rank_ranges
 
 NODES = [f"n{number}" for number in range(200)]
 SLOTS = [(node, gpu) for node in NODES for gpu in range(8)]

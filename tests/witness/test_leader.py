@@ -11,8 +11,8 @@ from witness_doubles import FLEET, FakeCouncil, Office, action, change, vote
 
 from detectors.core.council import Council
 from detectors.core.recovery import FENCE_LEAD_MAX
+from detectors.ledger.protocol import ConflictError, Control
 from detectors.witness.leader import CLOSED_KEPT, FENCE_EPOCH, state_to_store
-from detectors.witness.ledger.protocol import ConflictError, Control
 from outrider.config.policy import Policy
 from outrider.incidents import (
     Action,

@@ -12,9 +12,9 @@ from support.stored_incidents import encoded, incident_write, read_incident, rea
 from support.votes import make_vote
 from witness_doubles import CaughtUp
 
-from detectors.witness.ledger import etcd, sqlite
-from detectors.witness.ledger.etcd import EtcdLedger
-from detectors.witness.ledger.protocol import (
+from detectors.ledger import etcd, sqlite
+from detectors.ledger.etcd import EtcdLedger
+from detectors.ledger.protocol import (
     AuditRecord,
     Commit,
     ConflictError,
@@ -24,10 +24,10 @@ from detectors.witness.ledger.protocol import (
     OutboxRow,
     VerdictWrite,
 )
-from detectors.witness.ledger.sqlite import SqliteLedger
+from detectors.ledger.sqlite import SqliteLedger
 from outrider.config.ledger import LedgerSection
 from outrider.incidents import ResultDetail, Vote
-from outrider.wire import Order
+from outrider.protocol.wire import Order
 
 
 def a_vote(witness: str = "w1", key: str = "node.lost|n1|b/1", expires: float = 10.0) -> Vote:

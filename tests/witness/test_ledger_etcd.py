@@ -13,11 +13,11 @@ from msgspec.structs import replace
 from support.stored_incidents import encoded, incident_write, read_incident, read_incidents
 from test_ledger_contract import a_row, a_vote
 
-from detectors.witness.ledger import etcd as etcd_ledger
-from detectors.witness.ledger import etcd_seals
-from detectors.witness.ledger.etcd import EtcdLedger
-from detectors.witness.ledger.etcd_client import Etcd, Pair, put
-from detectors.witness.ledger.protocol import (
+from detectors.ledger import etcd as etcd_ledger
+from detectors.ledger import etcd_seals
+from detectors.ledger.etcd import EtcdLedger
+from detectors.ledger.etcd_client import Etcd, Pair, put
+from detectors.ledger.protocol import (
     AuditRecord,
     Commit,
     Control,
@@ -29,7 +29,7 @@ from outrider.config.ledger import LedgerSection
 from outrider.config.security import write_secret
 from outrider.formats import LaterFormatError
 from outrider.incidents import VoteDetails
-from outrider.wire import Order
+from outrider.protocol.wire import Order
 
 pytestmark = pytest.mark.real
 
@@ -183,7 +183,7 @@ async def test_reports_an_unreachable_etcd_in_one_line() -> None:
 
 
 async def test_skips_unreadable_entries(ledger: EtcdLedger) -> None:
-    from detectors.witness.ledger.etcd_client import put
+    from detectors.ledger.etcd_client import put
 
     await ledger._etcd.transact(
         [], [put(ledger._key("log", "junk"), b"junk"), put(ledger._key("vote", "junk"), b"{}")]
@@ -417,8 +417,8 @@ async def test_a_refused_compaction_does_not_cost_the_lease(
         return await call(path, body)
 
     monkeypatch.setattr(ledger._etcd, "call", without_root)
-    monkeypatch.setattr("detectors.witness.ledger.etcd.COMPACT_SECONDS", -1e9)
-    monkeypatch.setattr("detectors.witness.ledger.etcd.REVISIONS_KEPT", 0)
+    monkeypatch.setattr("detectors.ledger.etcd.COMPACT_SECONDS", -1e9)
+    monkeypatch.setattr("detectors.ledger.etcd.REVISIONS_KEPT", 0)
     assert await ledger.acquire("leader", "w1") and await ledger.acquire("leader", "w1")
     assert refused
 

@@ -10,8 +10,8 @@ import pytest
 from support.stored_incidents import encoded, incident_write, read_incidents
 from test_ledger_contract import a_row, a_vote
 
-from detectors.witness.ledger import statements
-from detectors.witness.ledger.protocol import (
+from detectors.ledger import statements
+from detectors.ledger.protocol import (
     AuditRecord,
     Commit,
     Control,
@@ -19,9 +19,9 @@ from detectors.witness.ledger.protocol import (
     LedgerReplacedError,
     OrderTo,
 )
-from detectors.witness.ledger.sqlite import SqliteLedger
+from detectors.ledger.sqlite import SqliteLedger
 from outrider.config.ledger import LedgerSection
-from outrider.wire import Order
+from outrider.protocol.wire import Order
 
 
 async def opened(path: Path) -> SqliteLedger:

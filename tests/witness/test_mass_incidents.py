@@ -12,17 +12,17 @@ from witness_doubles import FLEET, FakeCouncil, FakeEngine
 from detectors.core import incident_store
 from detectors.core.council import Council
 from detectors.core.recovery import RETRIES_AT_ONCE
+from detectors.ledger.protocol import Commit
+from detectors.ledger.sqlite import SqliteLedger
 from detectors.witness.engine_runner import EngineRunner
-from detectors.witness.journal import Journal
 from detectors.witness.leader import FAULTS_A_TURN, Leader, VoteBacklog
-from detectors.witness.ledger.protocol import Commit
-from detectors.witness.ledger.sqlite import SqliteLedger
-from outrider.clock import ManualClock
+from detectors.witness.local_state.journal import Journal
 from outrider.config.ledger import LedgerSection
 from outrider.config.policy import Policy
 from outrider.fleet import Fleet, Job, Node
 from outrider.incidents import Action, VoteDetails
 from outrider.signals import Subject
+from outrider.system.clock import ManualClock
 
 WITNESSES = ("w1", "w2", "w3")
 

@@ -6,8 +6,8 @@ from pathlib import Path
 from msgspec.structs import replace
 from tls_files import authority, signed
 
+from detectors.operators.doctor import request_orders
 from detectors.witness.api.client import Client
-from detectors.witness.doctor import request_orders
 from detectors.witness.service import Witness
 from drills.cluster.settings import free_members, make_secrets, watch_settings
 from outrider.config.security import SecuritySection

@@ -8,18 +8,18 @@ from aiohttp import web
 from aiohttp.test_utils import TestClient, TestServer
 from witness_doubles import FLEET
 
+from detectors.ledger.sqlite import SqliteLedger
+from detectors.ledger.views import SiteStatus
 from detectors.witness.api import agents, operators
 from detectors.witness.api.server import Access, Pages, Role
-from detectors.witness.ledger.sqlite import SqliteLedger
 from detectors.witness.metrics import Histograms, Metrics
 from detectors.witness.node_rights import NodeRights
 from detectors.witness.operator_input import REVOKED
-from detectors.witness.views import SiteStatus
-from outrider.clock import SystemClock
 from outrider.config.policy import Policy
 from outrider.config.site import Config
-from outrider.credentials import EVERY_NODE, NodeCredential, NodeKeys, issue_credential
+from outrider.protocol.credentials import EVERY_NODE, NodeCredential, NodeKeys, issue_credential
 from outrider.signals import Signal, encode_batch
+from outrider.system.clock import SystemClock
 
 KEY = b"k" * 32
 N1, N2, N3, SERVICE = (issue_credential(KEY, node, 1000) for node in ("n1", "n2", "n3", EVERY_NODE))

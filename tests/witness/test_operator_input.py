@@ -4,7 +4,7 @@ import pytest
 from support.stored_incidents import encoded
 from witness_doubles import Office
 
-from detectors.witness.ledger.protocol import Control
+from detectors.ledger.protocol import Control
 
 ORDERS = pytest.mark.parametrize(
     ("kind", "key", "begins", "ends"),

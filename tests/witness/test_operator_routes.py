@@ -14,15 +14,15 @@ from support.stored_incidents import encoded, incident_write
 from test_witness_webhooks import an_action
 from witness_doubles import FLEET, change, ledger_writes
 
-from detectors.witness import commands, terminal_output
+from detectors.ledger.protocol import AuditRecord, Commit, Control, StoredIncident
+from detectors.ledger.sqlite import SqliteLedger
+from detectors.ledger.views import AuditView, IncidentView, SiteStatus, read_view
+from detectors.operators import commands, terminal_output
 from detectors.witness.api import operators
 from detectors.witness.api.client import RefusedError
 from detectors.witness.api.operators import check_approval
 from detectors.witness.api.server import Access, Pages, Refusal, Role
-from detectors.witness.ledger.protocol import AuditRecord, Commit, Control, StoredIncident
-from detectors.witness.ledger.sqlite import SqliteLedger
 from detectors.witness.metrics import Histograms, Metrics
-from detectors.witness.views import AuditView, IncidentView, SiteStatus, read_view
 from outrider.config.policy import Policy, ScopeRule
 from outrider.config.site import Config
 from outrider.incidents import OperatorEvent

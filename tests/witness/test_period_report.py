@@ -12,13 +12,13 @@ from click.testing import CliRunner
 from witness_doubles import FLEET, action, change
 
 from dashboards.report.command import report
-from detectors.witness import commands
+from detectors.ledger.protocol import Commit
+from detectors.operators import commands
 from detectors.witness.api import operators, reports
 from detectors.witness.api.server import Access, Pages
 from detectors.witness.history.job_time import Spell
 from detectors.witness.history.node_log import NodeEntry
 from detectors.witness.history.recorder import HistoryRecorder
-from detectors.witness.ledger.protocol import Commit
 from detectors.witness.ledger_writes import LedgerWrites
 from detectors.witness.metrics import Histograms, Metrics
 from detectors.witness.recent_state import RecentState

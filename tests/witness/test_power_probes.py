@@ -10,9 +10,9 @@ from aiohttp import web
 from support.fake_redfish import LOGIN, FakeBmc
 
 from detectors.witness.power import PowerProbes
-from outrider.clock import ManualClock
 from outrider.config.power import PowerSection
 from outrider.signals import Signal
+from outrider.system.clock import ManualClock
 
 
 @pytest.fixture

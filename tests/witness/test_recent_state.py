@@ -7,8 +7,8 @@ from witness_doubles import FLEET
 
 from detectors.witness import recent_state as module
 from detectors.witness.recent_state import RecentState
-from outrider.clock import ManualClock
 from outrider.signals import Signal
+from outrider.system.clock import ManualClock
 
 
 @pytest.fixture

@@ -13,11 +13,11 @@ from hypothesis import strategies as st
 from collectors.agent.ranks import ProgressReporter
 from detectors.replay.trace import read_header, read_signals
 from detectors.witness.api.agents import SignalIntake
-from detectors.witness.journal import Journal, merge
+from detectors.witness.local_state.journal import Journal, merge
 from outrider.fleet import Fleet, Node
-from outrider.sdk import progress_page
-from outrider.sdk.cells import FIGURES
-from outrider.sdk.progress import merge_figures
+from outrider.protocol import progress_page
+from outrider.protocol.cells import FIGURES
+from outrider.sdk.watch.progress import merge_figures
 from outrider.signals import Signal, encode_batch
 
 NUMBERS = [1.5, 0.0, math.nan, math.inf, -math.inf]

@@ -4,7 +4,7 @@ from typing import Any
 
 import pytest
 
-from detectors.witness.restart_request import request_restart
+from detectors.operators.restart_request import request_restart
 from outrider.errors import OutriderError
 
 ORDERED = {"event": "action", "action": "restart"}

@@ -10,20 +10,20 @@ from aiohttp import web
 from aiohttp.test_utils import TestClient, TestServer
 from witness_doubles import FLEET
 
+from detectors.ledger.protocol import OrderTo
+from detectors.ledger.sqlite import SqliteLedger
+from detectors.ledger.views import SiteStatus
 from detectors.witness.api import agents, operators
 from detectors.witness.api.agents import SignalIntake
 from detectors.witness.api.server import Access, Pages, Role
-from detectors.witness.ledger.protocol import OrderTo
-from detectors.witness.ledger.sqlite import SqliteLedger
 from detectors.witness.metrics import Histograms, Metrics
 from detectors.witness.routine_queue import RoutineQueue
-from detectors.witness.views import SiteStatus
-from outrider.clock import SystemClock
 from outrider.config.policy import Policy
 from outrider.config.site import Config
+from outrider.protocol.step_summaries import summarize
+from outrider.protocol.wire import FORMAT_HEADER, Order, signal_id
 from outrider.signals import Signal, encode_batch
-from outrider.step_summaries import summarize
-from outrider.wire import FORMAT_HEADER, Order, signal_id
+from outrider.system.clock import SystemClock
 
 AGENT, VIEWER, OPERATOR = (
     {"Authorization": f"Bearer {word}"} for word in ("a" * 32, "v" * 32, "o" * 32)

@@ -9,12 +9,12 @@ from typing import Any
 import pytest
 from witness_doubles import Office, action, change
 
-from detectors.witness.journal import Journal
-from detectors.witness.ledger import etcd, etcd_replica, make_ledger, sqlite, statements
-from outrider.clock import ManualClock
+from detectors.ledger import etcd, etcd_replica, make_ledger, sqlite, statements
+from detectors.witness.local_state.journal import Journal
 from outrider.config.ledger import LedgerSection
 from outrider.incidents import ActionResult
 from outrider.signals import Signal
+from outrider.system.clock import ManualClock
 
 SNAPSHOT = replace(action("snapshot", "s", job="j1", ranks=[0]), deadline_seconds=5.0)
 RESTART = replace(action("restart", "r", fence=2, job="j1"), after=("s",))

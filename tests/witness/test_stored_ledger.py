@@ -16,21 +16,21 @@ import pytest
 from simulated_site import WITNESSES, AtOnce, SimulatedSite
 from support.stored_incidents import read_incident, read_incidents
 
-from detectors.witness.incident_record import read_records
-from detectors.witness.ledger import protocol, sqlite, statements
-from detectors.witness.ledger.etcd_replica import Replica
-from detectors.witness.ledger.statements import (
+from detectors.ledger import protocol, sqlite, statements
+from detectors.ledger.etcd_replica import Replica
+from detectors.ledger.incident_record import read_records
+from detectors.ledger.statements import (
     decode_vote,
     encode_vote,
     incidents,
     leader_state,
     read_votes,
 )
-from outrider.clock import ManualClock
 from outrider.config.ledger import LedgerSection
 from outrider.config.policy import FaultRule, Policy
 from outrider.incidents import Vote
-from outrider.wire import Order
+from outrider.protocol.wire import Order
+from outrider.system.clock import ManualClock
 
 DATA = Path(__file__).parent / "data"
 #: The ledger's clock when the files were written, seconds.

@@ -5,8 +5,8 @@ import sys
 import pytest
 import structlog
 
-from detectors.witness import up
-from detectors.witness.ledger.protocol import LedgerError
+from detectors.ledger.protocol import LedgerError
+from detectors.operators import up
 from outrider.errors import InputError, OutriderError
 
 

@@ -18,14 +18,14 @@ from aiohttp.test_utils import TestClient, TestServer
 from msgspec.structs import replace
 from support.stored_incidents import incident_write
 
+from detectors.ledger.protocol import AuditRecord, Commit
 from detectors.witness.api.teams import JobScope
-from detectors.witness.ledger.protocol import AuditRecord, Commit
 from detectors.witness.service import Witness
 from drills.cluster.settings import free_members, make_secrets, watch_settings
-from outrider import credentials
 from outrider.config.console import ConsoleSection
 from outrider.config.security import SecuritySection, Team, write_secret
 from outrider.config.site import read_config
+from outrider.protocol import credentials
 from outrider.signals import Signal
 
 REQUESTS = int(os.environ.get("OUTRIDER_HOSTILE_REQUESTS", "3000"))

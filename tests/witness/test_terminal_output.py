@@ -2,8 +2,8 @@
 
 import pytest
 
-from detectors.witness.terminal_output import print_incident, print_status
-from detectors.witness.views import IncidentView, StatusView, read_view
+from detectors.ledger.views import IncidentView, StatusView, read_view
+from detectors.operators.terminal_output import print_incident, print_status
 
 
 def test_status_names_quarantined_nodes_and_repairs(capsys: pytest.CaptureFixture[str]) -> None:

@@ -5,10 +5,10 @@ from typing import Any
 
 import pytest
 
-from detectors.witness.ledger.protocol import LedgerReplacedError
+from detectors.ledger.protocol import LedgerReplacedError
 from detectors.witness.service import Witness
-from outrider.clock import ManualClock
 from outrider.signals import Signal
+from outrider.system.clock import ManualClock
 
 
 class CallRecorder:

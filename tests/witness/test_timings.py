@@ -5,7 +5,7 @@ from typing import Any
 import pytest
 from witness_doubles import record
 
-from detectors.witness.incident_record import detection_seconds, recovery_mark, recovery_seconds
+from detectors.ledger.incident_record import detection_seconds, recovery_mark, recovery_seconds
 from detectors.witness.metrics import Histograms, Metrics
 from outrider.incidents import Evidence
 from outrider.signals import Signal, Subject

@@ -13,17 +13,17 @@ from typing import Any
 
 import pytest
 
+from detectors.operators.up import write_starter
 from detectors.witness.api.client import Client
-from detectors.witness.journal import merge
-from detectors.witness.up import write_starter
+from detectors.witness.local_state.journal import merge
 from drills.cluster.ports import free_ports
 from drills.cluster.settings import watch_settings
 from outrider.config.security import SecuritySection
 from outrider.config.site import SiteSection, read_config
 from outrider.config.witness import Member, WitnessSection
 from outrider.errors import InputError, OutriderError
+from outrider.protocol.wire import SENT_HEADER, Heartbeat, pack_heartbeat, signal_id
 from outrider.signals import Signal, encode_batch
-from outrider.wire import SENT_HEADER, Heartbeat, pack_heartbeat, signal_id
 
 pytestmark = pytest.mark.real
 SHELL = [sys.executable, "-m", "outrider.cli.shell"]
@@ -258,7 +258,7 @@ async def test_up_writes_a_configuration_if_there_is_none(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr("detectors.witness.up.HTTP_PORT", free_ports(3)[0])
+    monkeypatch.setattr("detectors.operators.up.HTTP_PORT", free_ports(3)[0])
     write_starter(tmp_path / "outrider.toml")
     config = read_config(tmp_path / "outrider.toml")
     assert [member.name for member in config.get(WitnessSection).members] == ["w1", "w2", "w3"]

@@ -5,9 +5,9 @@ import pytest
 from witness_doubles import FLEET, record
 
 from detectors.core.council import Council
+from detectors.ledger.views import read_leader_state
 from detectors.witness.metrics import DecisionCounts, fleet_state, open_incidents, refusal_code
 from detectors.witness.node_states import NodeStates
-from detectors.witness.views import read_leader_state
 from outrider.config.policy import Policy
 from outrider.fleet import Fleet, Node
 from outrider.incidents import Action, NodeTarget, State

@@ -5,15 +5,14 @@ from typing import Any
 import msgspec
 from support.votes import make_vote
 
+from detectors.ledger.etcd import EtcdLedger
+from detectors.ledger.incident_record import IncidentRecord
+from detectors.ledger.protocol import LeaderState
+from detectors.ledger.sqlite import SqliteLedger
 from detectors.witness.engine_runner import EngineRunner
-from detectors.witness.incident_record import IncidentRecord
-from detectors.witness.journal import Journal
 from detectors.witness.leader import Leader
-from detectors.witness.ledger.etcd import EtcdLedger
-from detectors.witness.ledger.protocol import LeaderState
-from detectors.witness.ledger.sqlite import SqliteLedger
 from detectors.witness.ledger_writes import LedgerWrites
-from outrider.clock import ManualClock
+from detectors.witness.local_state.journal import Journal
 from outrider.fleet import Fleet, Job, Node
 from outrider.incidents import (
     TARGETS,
@@ -27,6 +26,7 @@ from outrider.incidents import (
     Vote,
 )
 from outrider.signals import Signal, Subject
+from outrider.system.clock import ManualClock
 
 FLEET = Fleet(
     nodes=tuple(

@@ -21,7 +21,7 @@ from outrider.catalogue.codes import CodeBook
 from outrider.cli.plurals import counted
 from outrider.errors import InputError
 from outrider.fleet import Node
-from outrider.wire import UNREADABLE
+from outrider.protocol.wire import UNREADABLE
 
 #: Shorter times without a sample are not listed, seconds.
 GAP_SECONDS_MIN: Final = 3600.0

@@ -16,8 +16,8 @@ from outrider.catalogue.codes import CodeBook, read_code
 from outrider.cli.plurals import counted
 from outrider.explain.entries import REPAIRS
 from outrider.parsers.hostlist import compress
+from outrider.protocol.wire import JsonObject
 from outrider.signals import Signal
-from outrider.wire import JsonObject
 
 #: Items of a list that the text shows without `--all`.
 SHOWN: Final = 3

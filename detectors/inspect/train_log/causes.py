@@ -7,7 +7,7 @@ from math import inf
 from signal import Signals
 from typing import Final
 
-from detectors.core.rules.exits import VICTIM_CODES
+from detectors.core.rules.jobs.exits import VICTIM_CODES
 from detectors.inspect.context import Context
 from detectors.inspect.findings import EvidenceLine, Finding, finding, message_finding
 from detectors.inspect.train_log.records import (

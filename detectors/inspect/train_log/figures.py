@@ -14,7 +14,7 @@ from statistics import median
 from typing import Final, cast
 
 from detectors.core.rules.base import RuleContext
-from detectors.core.rules.steps import StepRules
+from detectors.core.rules.jobs.steps import StepRules
 from detectors.core.state import ClusterState
 from detectors.core.suspicions import SuspicionTable
 from detectors.core.thresholds import HINDSIGHT

@@ -12,11 +12,9 @@ from detectors.witness.job_descriptions import BatchDecoder
 from detectors.witness.node_rights import NodeRights
 from detectors.witness.order_board import OrderBoard
 from detectors.witness.routine_queue import RoutineQueue
-from outrider import restart_summaries, step_summaries
-from outrider.clock import Clock
-from outrider.credentials import NAME_MAX
-from outrider.signals import Signal
-from outrider.wire import (
+from outrider.protocol import restart_summaries, step_summaries
+from outrider.protocol.credentials import NAME_MAX
+from outrider.protocol.wire import (
     BOOT_HEADER,
     FORMAT,
     FORMAT_HEADER,
@@ -26,6 +24,8 @@ from outrider.wire import (
     encode_acknowledgement,
     signal_number,
 )
+from outrider.signals import Signal
+from outrider.system.clock import Clock
 
 #: Longest long poll, seconds: below the idle limits of common proxies.
 WAIT_MAX = 60.0

@@ -15,7 +15,7 @@ from outrider.config.security import SecuritySection
 from outrider.config.site import Config
 from outrider.config.witness import WitnessSection
 from outrider.errors import InputError, OutriderError
-from outrider.wire import UNREADABLE
+from outrider.protocol.wire import UNREADABLE
 
 #: How long to wait for one witness before the next is asked, seconds.
 TIMEOUT_SECONDS = 3.0

@@ -14,6 +14,16 @@ from aiohttp import web
 
 from detectors.core.action_limits import Guard
 from detectors.core.recovery import is_pending
+from detectors.ledger.incident_record import PendingApproval, iso
+from detectors.ledger.protocol import (
+    AuditRecord,
+    Control,
+    Ledger,
+    Origin,
+    StoredIncident,
+    encode_body,
+)
+from detectors.ledger.views import HistoryLine, IncidentView, SiteStatus, read_leader_state
 from detectors.witness.api.server import (
     Caller,
     Pages,
@@ -25,22 +35,12 @@ from detectors.witness.api.server import (
     small_body,
 )
 from detectors.witness.api.teams import WHOLE_SITE, JobScope
-from detectors.witness.incident_record import PendingApproval, iso
-from detectors.witness.ledger.protocol import (
-    AuditRecord,
-    Control,
-    Ledger,
-    Origin,
-    StoredIncident,
-    encode_body,
-)
 from detectors.witness.metrics import Metrics
 from detectors.witness.operator_input import LASTING, ONCE_SECONDS, REVOKED, put_command
-from detectors.witness.views import HistoryLine, IncidentView, SiteStatus, read_leader_state
 from outrider.config.policy import Policy
 from outrider.fleet import Fleet
 from outrider.incidents import OPEN, State
-from outrider.wire import JsonObject
+from outrider.protocol.wire import JsonObject
 
 #: Longest maintenance window, seconds: a forgotten one ends after a day.
 MAINTENANCE_SECONDS_MAX = 86_400.0

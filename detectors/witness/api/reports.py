@@ -7,13 +7,13 @@ from typing import Any, Final
 import msgspec
 from aiohttp import web
 
+from detectors.ledger.incident_record import iso, read_records
+from detectors.ledger.protocol import AuditRecord
+from detectors.ledger.views import read_leader_state
 from detectors.witness.api.operators import WALL_MAX, check_node
 from detectors.witness.api.server import Pages, Refusal, Role, answer, number
 from detectors.witness.api.teams import JobScope
 from detectors.witness.history.report import Period, Report, node_report, site_report
-from detectors.witness.incident_record import iso, read_records
-from detectors.witness.ledger.protocol import AuditRecord
-from detectors.witness.views import read_leader_state
 from outrider.config.security import SecuritySection
 from outrider.config.site import SiteSection
 

@@ -32,18 +32,18 @@ import structlog
 from aiohttp import web
 from aiohttp.http import HttpProcessingError
 
+from detectors.ledger.protocol import Ledger, LedgerError
+from detectors.ledger.views import SiteStatus
 from detectors.witness.api.teams import WHOLE_SITE, JobScope
 from detectors.witness.history.recorder import HistoryRecorder
-from detectors.witness.ledger.protocol import Ledger, LedgerError
 from detectors.witness.recent_state import RecentState
-from detectors.witness.views import SiteStatus
 from outrider.config.security import SecuritySection, Team, read_secrets
 from outrider.config.site import Config
-from outrider.credentials import EVERY_NODE, NodeCredential, NodeKeys
 from outrider.errors import OutriderError
 from outrider.fleet import Fleet
-from outrider.gzip_pages import accepts_gzip, to_gzip
-from outrider.wire import UNREADABLE, JsonObject
+from outrider.protocol.credentials import EVERY_NODE, NodeCredential, NodeKeys
+from outrider.protocol.wire import UNREADABLE, JsonObject
+from outrider.system.gzip_pages import accepts_gzip, to_gzip
 
 log = structlog.get_logger()
 

@@ -10,11 +10,11 @@ import msgspec
 import structlog
 from msgspec import UNSET
 
-from detectors.witness.views import IncidentView, SiteStatus, Training, read_view
-from outrider import pod_api
+from detectors.ledger.views import IncidentView, SiteStatus, Training, read_view
 from outrider.config.security import Team
 from outrider.config.targets import KubernetesTarget
 from outrider.errors import InputError
+from outrider.system import pod_api
 
 log = structlog.get_logger()
 S = TypeVar("S", bound=SiteStatus)

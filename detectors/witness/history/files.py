@@ -14,9 +14,9 @@ import msgspec
 
 from detectors.witness.history.job_time import Account, Spell
 from detectors.witness.history.node_log import NodeEntry
-from outrider.atomic_files import replace_file
 from outrider.formats import check_format
-from outrider.wire import UNREADABLE
+from outrider.protocol.wire import UNREADABLE
+from outrider.system.atomic_files import replace_file
 
 FORMAT: Final = 1
 Row = TypeVar("Row", Spell, NodeEntry)

@@ -4,6 +4,7 @@ Only steps that the job had not finished before count as training. The work is c
 step of a job, whatever its number of ranks. Times are seconds since 1970.
 """
 
+import math
 from collections.abc import Iterable, Mapping
 from statistics import median
 from typing import Final, Literal
@@ -128,7 +129,9 @@ class JobTime:
         if account.step < 0:
             lost, work = "start", step_seconds or 0.0
         elif is_restarted:
-            lost, work = "restart", (usual or 0.0) * max(1, step - account.best)
+            # The job may have been slowed by what it was restarted for.
+            each = min(usual or 0.0, step_seconds or math.inf)
+            lost, work = "restart", each * max(1, step - account.best)
         else:
             steps = max(1, step - account.step)
             expected = usual * steps if usual else None

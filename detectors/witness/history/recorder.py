@@ -8,15 +8,15 @@ from typing import Final
 
 import msgspec
 
+from detectors.ledger.views import JobStatus
 from detectors.witness.history import node_log
 from detectors.witness.history.files import HistoryFiles
 from detectors.witness.history.job_time import JobNow, JobTime, Spell
 from detectors.witness.history.node_log import NodeEntry, NodeLog
 from detectors.witness.recent_state import JobHistory, RecentState, StepPoint
-from detectors.witness.views import JobStatus
-from outrider.clock import Clock
 from outrider.incidents import Standstill
 from outrider.signals import Signal
+from outrider.system.clock import Clock
 
 ADVANCE_SECONDS: Final = 1.0
 WRITE_SECONDS: Final = 10.0

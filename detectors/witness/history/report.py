@@ -10,9 +10,9 @@ from typing import Final
 
 import msgspec
 
+from detectors.ledger.incident_record import IncidentRecord
 from detectors.witness.history.job_time import Spell
 from detectors.witness.history.node_log import NodeEntry
-from detectors.witness.incident_record import IncidentRecord
 from detectors.witness.ledger_writes import NOTIFY
 from outrider.incidents import CONFIRMED, OF_A_MACHINE
 

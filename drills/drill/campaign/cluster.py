@@ -13,7 +13,7 @@ from typing import Any, Final
 import aiohttp
 import msgspec
 
-from detectors.witness.views import IncidentView, StatusView, read_view
+from detectors.ledger.views import IncidentView, StatusView, read_view
 from drills.accelerator import DEVICE_TYPE
 from drills.cluster.disk import Disk
 from drills.cluster.network import Relay

@@ -19,7 +19,7 @@ import msgspec
 from rich.console import Console
 from rich.table import Table
 
-from detectors.witness.views import IncidentView
+from detectors.ledger.views import IncidentView
 from drills.accelerator import DEVICE_TYPE
 from drills.cluster.disk import Disk, mount_disk
 from drills.cluster.network import Loopback, Namespaces

@@ -7,7 +7,7 @@ from typing import Final
 
 import msgspec
 
-from detectors.witness.views import IncidentView
+from detectors.ledger.views import IncidentView
 from drills.drill.campaign.cluster import SAVE_EVERY_STEPS, CampaignCluster
 from drills.drill.processes import DrillError, until
 from drills.drill.records import StepRecord

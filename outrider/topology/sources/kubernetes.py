@@ -17,8 +17,8 @@ from typing import Any
 import msgspec
 
 from outrider.errors import InputError
+from outrider.protocol.wire import JsonObject
 from outrider.topology.discovered import DiscoveredSite
-from outrider.wire import JsonObject
 
 _NVIDIA = "network.topology.nvidia.com/"
 _RACK = (

@@ -12,8 +12,8 @@ from pathlib import PurePath
 from typing import Any
 
 from outrider.errors import InputError
+from outrider.protocol.wire import JsonObject
 from outrider.topology.discovered import DiscoveredSite
-from outrider.wire import JsonObject
 
 #: Ports of the main board and of the service processor: the network that heartbeats use.
 MANAGEMENT = re.compile(r"(eth|eno|em|idrac|ilo|bmc|mgmt)\d*(s\d+)?")

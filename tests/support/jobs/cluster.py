@@ -21,7 +21,7 @@ from support.jobs.rank import run_rank
 
 from drills.cluster.ports import free_port
 from outrider.config.security import SecuritySection, write_secret
-from outrider.sdk.area import CopyArea
+from outrider.protocol.area import CopyArea
 from outrider.snapshots import raise_fence, replicas
 from outrider.snapshots.restore import usable_sets
 

@@ -11,7 +11,7 @@ import time
 from pathlib import Path
 from unittest.mock import MagicMock
 
-from outrider.linux import die_with_parent
+from outrider.system.linux import die_with_parent
 
 
 def run_rank(command, setup, environment, options, pace, log):
@@ -30,7 +30,8 @@ def run_rank(command, setup, environment, options, pace, log):
 
     import outrider
     from outrider.integrations.hooks import call_after
-    from outrider.sdk import attaching, settings, step_copier
+    from outrider.sdk import attaching, settings
+    from outrider.sdk.save import step_copier
 
     die_with_parent(os.getppid())
     output = os.open(log, os.O_WRONLY | os.O_CREAT | os.O_APPEND)

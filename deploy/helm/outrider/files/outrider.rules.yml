@@ -126,7 +126,7 @@ groups:
   - name: "outrider-faults"
     rules:
       - alert: "OutriderGpuFallenOffBus"
-        expr: "max by (node, gpu, nic, switch, job) (outrider_incident_open{fault=\"gpu.fallen_off_bus\"}) > 0"
+        expr: "max by (node, gpu, nic, switch, job) (outrider_incident_open{fault=\"gpu.fallen_off_bus\",response!~\"ignore|watch\"}) > 0"
         for: "1m"
         labels:
           severity: "critical"
@@ -137,10 +137,10 @@ groups:
           source: "rules"
         annotations:
           summary: "A GPU no longer answers on the PCIe bus.{{ range $k, $v := $labels }}{{ if eq $k \"node\" }} node {{ $v }}{{ end }}{{ if eq $k \"gpu\" }} gpu {{ $v }}{{ end }}{{ if eq $k \"nic\" }} nic {{ $v }}{{ end }}{{ if eq $k \"switch\" }} switch {{ $v }}{{ end }}{{ if eq $k \"job\" }} job {{ $v }}{{ end }}{{ end }}"
-          description: "Outrider confirmed gpu.fallen_off_bus. Response: restart. Repair: reboot_node. Evidence and actions: `outrider incidents`."
+          description: "Outrider confirmed gpu.fallen_off_bus. Repair: reboot_node. Response, evidence and actions: `outrider incidents`."
           runbook: "outrider explain gpu.fallen_off_bus"
       - alert: "OutriderGpuEccUncontained"
-        expr: "max by (node, gpu, nic, switch, job) (outrider_incident_open{fault=\"gpu.ecc_uncontained\"}) > 0"
+        expr: "max by (node, gpu, nic, switch, job) (outrider_incident_open{fault=\"gpu.ecc_uncontained\",response!~\"ignore|watch\"}) > 0"
         for: "1m"
         labels:
           severity: "critical"
@@ -151,10 +151,10 @@ groups:
           source: "rules"
         annotations:
           summary: "The GPU had an uncorrectable memory error and could not contain it.{{ range $k, $v := $labels }}{{ if eq $k \"node\" }} node {{ $v }}{{ end }}{{ if eq $k \"gpu\" }} gpu {{ $v }}{{ end }}{{ if eq $k \"nic\" }} nic {{ $v }}{{ end }}{{ if eq $k \"switch\" }} switch {{ $v }}{{ end }}{{ if eq $k \"job\" }} job {{ $v }}{{ end }}{{ end }}"
-          description: "Outrider confirmed gpu.ecc_uncontained. Response: restart. Repair: reset_gpu. Evidence and actions: `outrider incidents`."
+          description: "Outrider confirmed gpu.ecc_uncontained. Repair: reset_gpu. Response, evidence and actions: `outrider incidents`."
           runbook: "outrider explain gpu.ecc_uncontained"
       - alert: "OutriderGpuEccContained"
-        expr: "max by (node, gpu, nic, switch, job) (outrider_incident_open{fault=\"gpu.ecc_contained\"}) > 0"
+        expr: "max by (node, gpu, nic, switch, job) (outrider_incident_open{fault=\"gpu.ecc_contained\",response!~\"ignore|watch\"}) > 0"
         for: "1m"
         labels:
           severity: "critical"
@@ -165,10 +165,10 @@ groups:
           source: "rules"
         annotations:
           summary: "The GPU had an uncorrectable memory error that ends the process it hits.{{ range $k, $v := $labels }}{{ if eq $k \"node\" }} node {{ $v }}{{ end }}{{ if eq $k \"gpu\" }} gpu {{ $v }}{{ end }}{{ if eq $k \"nic\" }} nic {{ $v }}{{ end }}{{ if eq $k \"switch\" }} switch {{ $v }}{{ end }}{{ if eq $k \"job\" }} job {{ $v }}{{ end }}{{ end }}"
-          description: "Outrider confirmed gpu.ecc_contained. Response: restart. Repair: reset_gpu. Evidence and actions: `outrider incidents`."
+          description: "Outrider confirmed gpu.ecc_contained. Repair: reset_gpu. Response, evidence and actions: `outrider incidents`."
           runbook: "outrider explain gpu.ecc_contained"
       - alert: "OutriderGpuEccCorrected"
-        expr: "max by (node, gpu, nic, switch, job) (outrider_incident_open{fault=\"gpu.ecc_corrected\"}) > 0"
+        expr: "max by (node, gpu, nic, switch, job) (outrider_incident_open{fault=\"gpu.ecc_corrected\",response!~\"ignore|watch\"}) > 0"
         for: "2m"
         labels:
           severity: "warning"
@@ -179,10 +179,10 @@ groups:
           source: "rules"
         annotations:
           summary: "A GPU corrects far more memory errors than its peers.{{ range $k, $v := $labels }}{{ if eq $k \"node\" }} node {{ $v }}{{ end }}{{ if eq $k \"gpu\" }} gpu {{ $v }}{{ end }}{{ if eq $k \"nic\" }} nic {{ $v }}{{ end }}{{ if eq $k \"switch\" }} switch {{ $v }}{{ end }}{{ if eq $k \"job\" }} job {{ $v }}{{ end }}{{ end }}"
-          description: "Outrider confirmed gpu.ecc_corrected. Response: drain. Repair: replace_part. Evidence and actions: `outrider incidents`."
+          description: "Outrider confirmed gpu.ecc_corrected. Repair: replace_part. Response, evidence and actions: `outrider incidents`."
           runbook: "outrider explain gpu.ecc_corrected"
       - alert: "OutriderGpuRowRemapPending"
-        expr: "max by (node, gpu, nic, switch, job) (outrider_incident_open{fault=\"gpu.row_remap_pending\"}) > 0"
+        expr: "max by (node, gpu, nic, switch, job) (outrider_incident_open{fault=\"gpu.row_remap_pending\",response!~\"ignore|watch\"}) > 0"
         for: "2m"
         labels:
           severity: "warning"
@@ -193,10 +193,10 @@ groups:
           source: "rules"
         annotations:
           summary: "A faulty GPU memory row will be remapped at the next reset.{{ range $k, $v := $labels }}{{ if eq $k \"node\" }} node {{ $v }}{{ end }}{{ if eq $k \"gpu\" }} gpu {{ $v }}{{ end }}{{ if eq $k \"nic\" }} nic {{ $v }}{{ end }}{{ if eq $k \"switch\" }} switch {{ $v }}{{ end }}{{ if eq $k \"job\" }} job {{ $v }}{{ end }}{{ end }}"
-          description: "Outrider confirmed gpu.row_remap_pending. Response: drain. Repair: reset_gpu. Evidence and actions: `outrider incidents`."
+          description: "Outrider confirmed gpu.row_remap_pending. Repair: reset_gpu. Response, evidence and actions: `outrider incidents`."
           runbook: "outrider explain gpu.row_remap_pending"
       - alert: "OutriderGpuRowRemapFailed"
-        expr: "max by (node, gpu, nic, switch, job) (outrider_incident_open{fault=\"gpu.row_remap_failed\"}) > 0"
+        expr: "max by (node, gpu, nic, switch, job) (outrider_incident_open{fault=\"gpu.row_remap_failed\",response!~\"ignore|watch\"}) > 0"
         for: "1m"
         labels:
           severity: "critical"
@@ -207,10 +207,10 @@ groups:
           source: "rules"
         annotations:
           summary: "A faulty GPU memory row could not be remapped.{{ range $k, $v := $labels }}{{ if eq $k \"node\" }} node {{ $v }}{{ end }}{{ if eq $k \"gpu\" }} gpu {{ $v }}{{ end }}{{ if eq $k \"nic\" }} nic {{ $v }}{{ end }}{{ if eq $k \"switch\" }} switch {{ $v }}{{ end }}{{ if eq $k \"job\" }} job {{ $v }}{{ end }}{{ end }}"
-          description: "Outrider confirmed gpu.row_remap_failed. Response: drain. Repair: replace_part. Evidence and actions: `outrider incidents`."
+          description: "Outrider confirmed gpu.row_remap_failed. Repair: replace_part. Response, evidence and actions: `outrider incidents`."
           runbook: "outrider explain gpu.row_remap_failed"
       - alert: "OutriderGpuNvlink"
-        expr: "max by (node, gpu, nic, switch, job) (outrider_incident_open{fault=\"gpu.nvlink\"}) > 0"
+        expr: "max by (node, gpu, nic, switch, job) (outrider_incident_open{fault=\"gpu.nvlink\",response!~\"ignore|watch\"}) > 0"
         for: "1m"
         labels:
           severity: "critical"
@@ -221,10 +221,10 @@ groups:
           source: "rules"
         annotations:
           summary: "An NVLink between two GPUs, or to a switch, failed.{{ range $k, $v := $labels }}{{ if eq $k \"node\" }} node {{ $v }}{{ end }}{{ if eq $k \"gpu\" }} gpu {{ $v }}{{ end }}{{ if eq $k \"nic\" }} nic {{ $v }}{{ end }}{{ if eq $k \"switch\" }} switch {{ $v }}{{ end }}{{ if eq $k \"job\" }} job {{ $v }}{{ end }}{{ end }}"
-          description: "Outrider confirmed gpu.nvlink. Response: restart. Repair: check_link. Evidence and actions: `outrider incidents`."
+          description: "Outrider confirmed gpu.nvlink. Repair: check_link. Response, evidence and actions: `outrider incidents`."
           runbook: "outrider explain gpu.nvlink"
       - alert: "OutriderGpuGspHang"
-        expr: "max by (node, gpu, nic, switch, job) (outrider_incident_open{fault=\"gpu.gsp_hang\"}) > 0"
+        expr: "max by (node, gpu, nic, switch, job) (outrider_incident_open{fault=\"gpu.gsp_hang\",response!~\"ignore|watch\"}) > 0"
         for: "1m"
         labels:
           severity: "critical"
@@ -235,10 +235,10 @@ groups:
           source: "rules"
         annotations:
           summary: "One of the GPU's own processors (GSP or PMU) does not answer the driver.{{ range $k, $v := $labels }}{{ if eq $k \"node\" }} node {{ $v }}{{ end }}{{ if eq $k \"gpu\" }} gpu {{ $v }}{{ end }}{{ if eq $k \"nic\" }} nic {{ $v }}{{ end }}{{ if eq $k \"switch\" }} switch {{ $v }}{{ end }}{{ if eq $k \"job\" }} job {{ $v }}{{ end }}{{ end }}"
-          description: "Outrider confirmed gpu.gsp_hang. Response: restart. Repair: reset_gpu. Evidence and actions: `outrider incidents`."
+          description: "Outrider confirmed gpu.gsp_hang. Repair: reset_gpu. Response, evidence and actions: `outrider incidents`."
           runbook: "outrider explain gpu.gsp_hang"
       - alert: "OutriderGpuDriverHang"
-        expr: "max by (node, gpu, nic, switch, job) (outrider_incident_open{fault=\"gpu.driver_hang\"}) > 0"
+        expr: "max by (node, gpu, nic, switch, job) (outrider_incident_open{fault=\"gpu.driver_hang\",response!~\"ignore|watch\"}) > 0"
         for: "1m"
         labels:
           severity: "critical"
@@ -249,10 +249,10 @@ groups:
           source: "rules"
         annotations:
           summary: "Calls into the GPU driver do not return.{{ range $k, $v := $labels }}{{ if eq $k \"node\" }} node {{ $v }}{{ end }}{{ if eq $k \"gpu\" }} gpu {{ $v }}{{ end }}{{ if eq $k \"nic\" }} nic {{ $v }}{{ end }}{{ if eq $k \"switch\" }} switch {{ $v }}{{ end }}{{ if eq $k \"job\" }} job {{ $v }}{{ end }}{{ end }}"
-          description: "Outrider confirmed gpu.driver_hang. Response: restart. Repair: reboot_node. Evidence and actions: `outrider incidents`."
+          description: "Outrider confirmed gpu.driver_hang. Repair: reboot_node. Response, evidence and actions: `outrider incidents`."
           runbook: "outrider explain gpu.driver_hang"
       - alert: "OutriderGpuMissing"
-        expr: "max by (node, gpu, nic, switch, job) (outrider_incident_open{fault=\"gpu.missing\"}) > 0"
+        expr: "max by (node, gpu, nic, switch, job) (outrider_incident_open{fault=\"gpu.missing\",response!~\"ignore|watch\"}) > 0"
         for: "1m"
         labels:
           severity: "critical"
@@ -263,10 +263,10 @@ groups:
           source: "rules"
         annotations:
           summary: "A node has fewer usable GPUs than expected.{{ range $k, $v := $labels }}{{ if eq $k \"node\" }} node {{ $v }}{{ end }}{{ if eq $k \"gpu\" }} gpu {{ $v }}{{ end }}{{ if eq $k \"nic\" }} nic {{ $v }}{{ end }}{{ if eq $k \"switch\" }} switch {{ $v }}{{ end }}{{ if eq $k \"job\" }} job {{ $v }}{{ end }}{{ end }}"
-          description: "Outrider confirmed gpu.missing. Response: drain. Repair: reboot_node. Evidence and actions: `outrider incidents`."
+          description: "Outrider confirmed gpu.missing. Repair: reboot_node. Response, evidence and actions: `outrider incidents`."
           runbook: "outrider explain gpu.missing"
       - alert: "OutriderGpuThermal"
-        expr: "max by (node, gpu, nic, switch, job) (outrider_incident_open{fault=\"gpu.thermal\"}) > 0"
+        expr: "max by (node, gpu, nic, switch, job) (outrider_incident_open{fault=\"gpu.thermal\",response!~\"ignore|watch\"}) > 0"
         for: "2m"
         labels:
           severity: "warning"
@@ -277,10 +277,10 @@ groups:
           source: "rules"
         annotations:
           summary: "A GPU is throttled by heat or lack of power.{{ range $k, $v := $labels }}{{ if eq $k \"node\" }} node {{ $v }}{{ end }}{{ if eq $k \"gpu\" }} gpu {{ $v }}{{ end }}{{ if eq $k \"nic\" }} nic {{ $v }}{{ end }}{{ if eq $k \"switch\" }} switch {{ $v }}{{ end }}{{ if eq $k \"job\" }} job {{ $v }}{{ end }}{{ end }}"
-          description: "Outrider confirmed gpu.thermal. Response: drain. Repair: replace_part. Evidence and actions: `outrider incidents`."
+          description: "Outrider confirmed gpu.thermal. Repair: replace_part. Response, evidence and actions: `outrider incidents`."
           runbook: "outrider explain gpu.thermal"
       - alert: "OutriderGpuSlow"
-        expr: "max by (node, gpu, nic, switch, job) (outrider_incident_open{fault=\"gpu.slow\"}) > 0"
+        expr: "max by (node, gpu, nic, switch, job) (outrider_incident_open{fault=\"gpu.slow\",response!~\"ignore|watch\"}) > 0"
         for: "2m"
         labels:
           severity: "warning"
@@ -291,10 +291,10 @@ groups:
           source: "rules"
         annotations:
           summary: "A GPU is slower than its peers, but not throttled by heat.{{ range $k, $v := $labels }}{{ if eq $k \"node\" }} node {{ $v }}{{ end }}{{ if eq $k \"gpu\" }} gpu {{ $v }}{{ end }}{{ if eq $k \"nic\" }} nic {{ $v }}{{ end }}{{ if eq $k \"switch\" }} switch {{ $v }}{{ end }}{{ if eq $k \"job\" }} job {{ $v }}{{ end }}{{ end }}"
-          description: "Outrider confirmed gpu.slow. Response: drain. Repair: investigate. Evidence and actions: `outrider incidents`."
+          description: "Outrider confirmed gpu.slow. Repair: investigate. Response, evidence and actions: `outrider incidents`."
           runbook: "outrider explain gpu.slow"
       - alert: "OutriderGpuOther"
-        expr: "max by (node, gpu, nic, switch, job) (outrider_incident_open{fault=\"gpu.other\"}) > 0"
+        expr: "max by (node, gpu, nic, switch, job) (outrider_incident_open{fault=\"gpu.other\",response!~\"ignore|watch\"}) > 0"
         for: "2m"
         labels:
           severity: "warning"
@@ -305,10 +305,10 @@ groups:
           source: "rules"
         annotations:
           summary: "The driver reported another GPU error.{{ range $k, $v := $labels }}{{ if eq $k \"node\" }} node {{ $v }}{{ end }}{{ if eq $k \"gpu\" }} gpu {{ $v }}{{ end }}{{ if eq $k \"nic\" }} nic {{ $v }}{{ end }}{{ if eq $k \"switch\" }} switch {{ $v }}{{ end }}{{ if eq $k \"job\" }} job {{ $v }}{{ end }}{{ end }}"
-          description: "Outrider confirmed gpu.other. Response: page. Repair: investigate. Evidence and actions: `outrider incidents`."
+          description: "Outrider confirmed gpu.other. Repair: investigate. Response, evidence and actions: `outrider incidents`."
           runbook: "outrider explain gpu.other"
       - alert: "OutriderGpuSdc"
-        expr: "max by (node, gpu, nic, switch, job) (outrider_incident_open{fault=\"gpu.sdc\"}) > 0"
+        expr: "max by (node, gpu, nic, switch, job) (outrider_incident_open{fault=\"gpu.sdc\",response!~\"ignore|watch\"}) > 0"
         for: "1m"
         labels:
           severity: "critical"
@@ -319,10 +319,10 @@ groups:
           source: "rules"
         annotations:
           summary: "A GPU computes wrong results without reporting errors.{{ range $k, $v := $labels }}{{ if eq $k \"node\" }} node {{ $v }}{{ end }}{{ if eq $k \"gpu\" }} gpu {{ $v }}{{ end }}{{ if eq $k \"nic\" }} nic {{ $v }}{{ end }}{{ if eq $k \"switch\" }} switch {{ $v }}{{ end }}{{ if eq $k \"job\" }} job {{ $v }}{{ end }}{{ end }}"
-          description: "Outrider confirmed gpu.sdc. Response: drain. Repair: investigate. Evidence and actions: `outrider incidents`."
+          description: "Outrider confirmed gpu.sdc. Repair: investigate. Response, evidence and actions: `outrider incidents`."
           runbook: "outrider explain gpu.sdc"
       - alert: "OutriderNodeLost"
-        expr: "max by (node, gpu, nic, switch, job) (outrider_incident_open{fault=\"node.lost\"}) > 0"
+        expr: "max by (node, gpu, nic, switch, job) (outrider_incident_open{fault=\"node.lost\",response!~\"ignore|watch\"}) > 0"
         for: "1m"
         labels:
           severity: "critical"
@@ -333,10 +333,10 @@ groups:
           source: "rules"
         annotations:
           summary: "A node is lost: no heartbeat, not reachable, and its ranks have failed.{{ range $k, $v := $labels }}{{ if eq $k \"node\" }} node {{ $v }}{{ end }}{{ if eq $k \"gpu\" }} gpu {{ $v }}{{ end }}{{ if eq $k \"nic\" }} nic {{ $v }}{{ end }}{{ if eq $k \"switch\" }} switch {{ $v }}{{ end }}{{ if eq $k \"job\" }} job {{ $v }}{{ end }}{{ end }}"
-          description: "Outrider confirmed node.lost. Response: restart. Repair: investigate. Evidence and actions: `outrider incidents`."
+          description: "Outrider confirmed node.lost. Repair: investigate. Response, evidence and actions: `outrider incidents`."
           runbook: "outrider explain node.lost"
       - alert: "OutriderNodePanic"
-        expr: "max by (node, gpu, nic, switch, job) (outrider_incident_open{fault=\"node.panic\"}) > 0"
+        expr: "max by (node, gpu, nic, switch, job) (outrider_incident_open{fault=\"node.panic\",response!~\"ignore|watch\"}) > 0"
         for: "1m"
         labels:
           severity: "critical"
@@ -347,10 +347,10 @@ groups:
           source: "rules"
         annotations:
           summary: "The kernel of a node panicked.{{ range $k, $v := $labels }}{{ if eq $k \"node\" }} node {{ $v }}{{ end }}{{ if eq $k \"gpu\" }} gpu {{ $v }}{{ end }}{{ if eq $k \"nic\" }} nic {{ $v }}{{ end }}{{ if eq $k \"switch\" }} switch {{ $v }}{{ end }}{{ if eq $k \"job\" }} job {{ $v }}{{ end }}{{ end }}"
-          description: "Outrider confirmed node.panic. Response: restart. Repair: investigate. Evidence and actions: `outrider incidents`."
+          description: "Outrider confirmed node.panic. Repair: investigate. Response, evidence and actions: `outrider incidents`."
           runbook: "outrider explain node.panic"
       - alert: "OutriderNodeMemory"
-        expr: "max by (node, gpu, nic, switch, job) (outrider_incident_open{fault=\"node.memory\"}) > 0"
+        expr: "max by (node, gpu, nic, switch, job) (outrider_incident_open{fault=\"node.memory\",response!~\"ignore|watch\"}) > 0"
         for: "1m"
         labels:
           severity: "critical"
@@ -361,10 +361,10 @@ groups:
           source: "rules"
         annotations:
           summary: "A node's main memory or CPU reports errors.{{ range $k, $v := $labels }}{{ if eq $k \"node\" }} node {{ $v }}{{ end }}{{ if eq $k \"gpu\" }} gpu {{ $v }}{{ end }}{{ if eq $k \"nic\" }} nic {{ $v }}{{ end }}{{ if eq $k \"switch\" }} switch {{ $v }}{{ end }}{{ if eq $k \"job\" }} job {{ $v }}{{ end }}{{ end }}"
-          description: "Outrider confirmed node.memory. Response: drain. Repair: replace_part. Evidence and actions: `outrider incidents`."
+          description: "Outrider confirmed node.memory. Repair: replace_part. Response, evidence and actions: `outrider incidents`."
           runbook: "outrider explain node.memory"
       - alert: "OutriderNodeReboot"
-        expr: "max by (node, gpu, nic, switch, job) (outrider_incident_open{fault=\"node.reboot\"}) > 0"
+        expr: "max by (node, gpu, nic, switch, job) (outrider_incident_open{fault=\"node.reboot\",response!~\"ignore|watch\"}) > 0"
         for: "1m"
         labels:
           severity: "critical"
@@ -375,10 +375,10 @@ groups:
           source: "rules"
         annotations:
           summary: "A node rebooted while a job was running on it.{{ range $k, $v := $labels }}{{ if eq $k \"node\" }} node {{ $v }}{{ end }}{{ if eq $k \"gpu\" }} gpu {{ $v }}{{ end }}{{ if eq $k \"nic\" }} nic {{ $v }}{{ end }}{{ if eq $k \"switch\" }} switch {{ $v }}{{ end }}{{ if eq $k \"job\" }} job {{ $v }}{{ end }}{{ end }}"
-          description: "Outrider confirmed node.reboot. Response: restart. Repair: investigate. Evidence and actions: `outrider incidents`."
+          description: "Outrider confirmed node.reboot. Repair: investigate. Response, evidence and actions: `outrider incidents`."
           runbook: "outrider explain node.reboot"
       - alert: "OutriderNodeReclaim"
-        expr: "max by (node, gpu, nic, switch, job) (outrider_incident_open{fault=\"node.reclaim\"}) > 0"
+        expr: "max by (node, gpu, nic, switch, job) (outrider_incident_open{fault=\"node.reclaim\",response!~\"ignore|watch\"}) > 0"
         for: "2m"
         labels:
           severity: "warning"
@@ -389,10 +389,10 @@ groups:
           source: "rules"
         annotations:
           summary: "The cloud provider is about to reclaim the node.{{ range $k, $v := $labels }}{{ if eq $k \"node\" }} node {{ $v }}{{ end }}{{ if eq $k \"gpu\" }} gpu {{ $v }}{{ end }}{{ if eq $k \"nic\" }} nic {{ $v }}{{ end }}{{ if eq $k \"switch\" }} switch {{ $v }}{{ end }}{{ if eq $k \"job\" }} job {{ $v }}{{ end }}{{ end }}"
-          description: "Outrider confirmed node.reclaim. Response: drain. Repair: none. Evidence and actions: `outrider incidents`."
+          description: "Outrider confirmed node.reclaim. Repair: none. Response, evidence and actions: `outrider incidents`."
           runbook: "outrider explain node.reclaim"
       - alert: "OutriderNodeHung"
-        expr: "max by (node, gpu, nic, switch, job) (outrider_incident_open{fault=\"node.hung\"}) > 0"
+        expr: "max by (node, gpu, nic, switch, job) (outrider_incident_open{fault=\"node.hung\",response!~\"ignore|watch\"}) > 0"
         for: "1m"
         labels:
           severity: "critical"
@@ -403,10 +403,10 @@ groups:
           source: "rules"
         annotations:
           summary: "A node hangs: its kernel answers, but its processes do not, and its job makes no progress.{{ range $k, $v := $labels }}{{ if eq $k \"node\" }} node {{ $v }}{{ end }}{{ if eq $k \"gpu\" }} gpu {{ $v }}{{ end }}{{ if eq $k \"nic\" }} nic {{ $v }}{{ end }}{{ if eq $k \"switch\" }} switch {{ $v }}{{ end }}{{ if eq $k \"job\" }} job {{ $v }}{{ end }}{{ end }}"
-          description: "Outrider confirmed node.hung. Response: restart. Repair: reboot_node. Evidence and actions: `outrider incidents`."
+          description: "Outrider confirmed node.hung. Repair: reboot_node. Response, evidence and actions: `outrider incidents`."
           runbook: "outrider explain node.hung"
       - alert: "OutriderNodeUnstable"
-        expr: "max by (node, gpu, nic, switch, job) (outrider_incident_open{fault=\"node.unstable\"}) > 0"
+        expr: "max by (node, gpu, nic, switch, job) (outrider_incident_open{fault=\"node.unstable\",response!~\"ignore|watch\"}) > 0"
         for: "2m"
         labels:
           severity: "warning"
@@ -417,10 +417,10 @@ groups:
           source: "rules"
         annotations:
           summary: "A node repeatedly loses contact and returns.{{ range $k, $v := $labels }}{{ if eq $k \"node\" }} node {{ $v }}{{ end }}{{ if eq $k \"gpu\" }} gpu {{ $v }}{{ end }}{{ if eq $k \"nic\" }} nic {{ $v }}{{ end }}{{ if eq $k \"switch\" }} switch {{ $v }}{{ end }}{{ if eq $k \"job\" }} job {{ $v }}{{ end }}{{ end }}"
-          description: "Outrider confirmed node.unstable. Response: page. Repair: investigate. Evidence and actions: `outrider incidents`."
+          description: "Outrider confirmed node.unstable. Repair: investigate. Response, evidence and actions: `outrider incidents`."
           runbook: "outrider explain node.unstable"
       - alert: "OutriderAgentLost"
-        expr: "max by (node, gpu, nic, switch, job) (outrider_incident_open{fault=\"agent.lost\"}) > 0"
+        expr: "max by (node, gpu, nic, switch, job) (outrider_incident_open{fault=\"agent.lost\",response!~\"ignore|watch\"}) > 0"
         for: "2m"
         labels:
           severity: "warning"
@@ -431,10 +431,10 @@ groups:
           source: "rules"
         annotations:
           summary: "Outrider's agent on a node is down. The node and its job are running.{{ range $k, $v := $labels }}{{ if eq $k \"node\" }} node {{ $v }}{{ end }}{{ if eq $k \"gpu\" }} gpu {{ $v }}{{ end }}{{ if eq $k \"nic\" }} nic {{ $v }}{{ end }}{{ if eq $k \"switch\" }} switch {{ $v }}{{ end }}{{ if eq $k \"job\" }} job {{ $v }}{{ end }}{{ end }}"
-          description: "Outrider confirmed agent.lost. Response: page. Repair: none. Evidence and actions: `outrider incidents`."
+          description: "Outrider confirmed agent.lost. Repair: none. Response, evidence and actions: `outrider incidents`."
           runbook: "outrider explain agent.lost"
       - alert: "OutriderPathBroken"
-        expr: "max by (node, gpu, nic, switch, job) (outrider_incident_open{fault=\"path.broken\"}) > 0"
+        expr: "max by (node, gpu, nic, switch, job) (outrider_incident_open{fault=\"path.broken\",response!~\"ignore|watch\"}) > 0"
         for: "2m"
         labels:
           severity: "warning"
@@ -445,10 +445,10 @@ groups:
           source: "rules"
         annotations:
           summary: "Some witnesses cannot reach a node that is running.{{ range $k, $v := $labels }}{{ if eq $k \"node\" }} node {{ $v }}{{ end }}{{ if eq $k \"gpu\" }} gpu {{ $v }}{{ end }}{{ if eq $k \"nic\" }} nic {{ $v }}{{ end }}{{ if eq $k \"switch\" }} switch {{ $v }}{{ end }}{{ if eq $k \"job\" }} job {{ $v }}{{ end }}{{ end }}"
-          description: "Outrider confirmed path.broken. Response: page. Repair: check_link. Evidence and actions: `outrider incidents`."
+          description: "Outrider confirmed path.broken. Repair: check_link. Response, evidence and actions: `outrider incidents`."
           runbook: "outrider explain path.broken"
       - alert: "OutriderNicDown"
-        expr: "max by (node, gpu, nic, switch, job) (outrider_incident_open{fault=\"nic.down\"}) > 0"
+        expr: "max by (node, gpu, nic, switch, job) (outrider_incident_open{fault=\"nic.down\",response!~\"ignore|watch\"}) > 0"
         for: "1m"
         labels:
           severity: "critical"
@@ -459,10 +459,10 @@ groups:
           source: "rules"
         annotations:
           summary: "A network port that a job uses is down.{{ range $k, $v := $labels }}{{ if eq $k \"node\" }} node {{ $v }}{{ end }}{{ if eq $k \"gpu\" }} gpu {{ $v }}{{ end }}{{ if eq $k \"nic\" }} nic {{ $v }}{{ end }}{{ if eq $k \"switch\" }} switch {{ $v }}{{ end }}{{ if eq $k \"job\" }} job {{ $v }}{{ end }}{{ end }}"
-          description: "Outrider confirmed nic.down. Response: restart. Repair: check_link. Evidence and actions: `outrider incidents`."
+          description: "Outrider confirmed nic.down. Repair: check_link. Response, evidence and actions: `outrider incidents`."
           runbook: "outrider explain nic.down"
       - alert: "OutriderNicDegraded"
-        expr: "max by (node, gpu, nic, switch, job) (outrider_incident_open{fault=\"nic.degraded\"}) > 0"
+        expr: "max by (node, gpu, nic, switch, job) (outrider_incident_open{fault=\"nic.degraded\",response!~\"ignore|watch\"}) > 0"
         for: "2m"
         labels:
           severity: "warning"
@@ -473,10 +473,10 @@ groups:
           source: "rules"
         annotations:
           summary: "A network card is slow or reports errors.{{ range $k, $v := $labels }}{{ if eq $k \"node\" }} node {{ $v }}{{ end }}{{ if eq $k \"gpu\" }} gpu {{ $v }}{{ end }}{{ if eq $k \"nic\" }} nic {{ $v }}{{ end }}{{ if eq $k \"switch\" }} switch {{ $v }}{{ end }}{{ if eq $k \"job\" }} job {{ $v }}{{ end }}{{ end }}"
-          description: "Outrider confirmed nic.degraded. Response: page. Repair: check_link. Evidence and actions: `outrider incidents`."
+          description: "Outrider confirmed nic.degraded. Repair: check_link. Response, evidence and actions: `outrider incidents`."
           runbook: "outrider explain nic.degraded"
       - alert: "OutriderNicCongestion"
-        expr: "max by (node, gpu, nic, switch, job) (outrider_incident_open{fault=\"nic.congestion\"}) > 0"
+        expr: "max by (node, gpu, nic, switch, job) (outrider_incident_open{fault=\"nic.congestion\",response!~\"ignore|watch\"}) > 0"
         for: "2m"
         labels:
           severity: "warning"
@@ -487,10 +487,10 @@ groups:
           source: "rules"
         annotations:
           summary: "A host that cannot receive fast enough slows down its peers.{{ range $k, $v := $labels }}{{ if eq $k \"node\" }} node {{ $v }}{{ end }}{{ if eq $k \"gpu\" }} gpu {{ $v }}{{ end }}{{ if eq $k \"nic\" }} nic {{ $v }}{{ end }}{{ if eq $k \"switch\" }} switch {{ $v }}{{ end }}{{ if eq $k \"job\" }} job {{ $v }}{{ end }}{{ end }}"
-          description: "Outrider confirmed nic.congestion. Response: page. Repair: investigate. Evidence and actions: `outrider incidents`."
+          description: "Outrider confirmed nic.congestion. Repair: investigate. Response, evidence and actions: `outrider incidents`."
           runbook: "outrider explain nic.congestion"
       - alert: "OutriderLinkFlapping"
-        expr: "max by (node, gpu, nic, switch, job) (outrider_incident_open{fault=\"link.flapping\"}) > 0"
+        expr: "max by (node, gpu, nic, switch, job) (outrider_incident_open{fault=\"link.flapping\",response!~\"ignore|watch\"}) > 0"
         for: "2m"
         labels:
           severity: "warning"
@@ -501,10 +501,10 @@ groups:
           source: "rules"
         annotations:
           summary: "A network link repeatedly goes down and up.{{ range $k, $v := $labels }}{{ if eq $k \"node\" }} node {{ $v }}{{ end }}{{ if eq $k \"gpu\" }} gpu {{ $v }}{{ end }}{{ if eq $k \"nic\" }} nic {{ $v }}{{ end }}{{ if eq $k \"switch\" }} switch {{ $v }}{{ end }}{{ if eq $k \"job\" }} job {{ $v }}{{ end }}{{ end }}"
-          description: "Outrider confirmed link.flapping. Response: page. Repair: check_link. Evidence and actions: `outrider incidents`."
+          description: "Outrider confirmed link.flapping. Repair: check_link. Response, evidence and actions: `outrider incidents`."
           runbook: "outrider explain link.flapping"
       - alert: "OutriderLinkErrors"
-        expr: "max by (node, gpu, nic, switch, job) (outrider_incident_open{fault=\"link.errors\"}) > 0"
+        expr: "max by (node, gpu, nic, switch, job) (outrider_incident_open{fault=\"link.errors\",response!~\"ignore|watch\"}) > 0"
         for: "2m"
         labels:
           severity: "warning"
@@ -515,10 +515,10 @@ groups:
           source: "rules"
         annotations:
           summary: "A network link has transmission errors.{{ range $k, $v := $labels }}{{ if eq $k \"node\" }} node {{ $v }}{{ end }}{{ if eq $k \"gpu\" }} gpu {{ $v }}{{ end }}{{ if eq $k \"nic\" }} nic {{ $v }}{{ end }}{{ if eq $k \"switch\" }} switch {{ $v }}{{ end }}{{ if eq $k \"job\" }} job {{ $v }}{{ end }}{{ end }}"
-          description: "Outrider confirmed link.errors. Response: page. Repair: check_link. Evidence and actions: `outrider incidents`."
+          description: "Outrider confirmed link.errors. Repair: check_link. Response, evidence and actions: `outrider incidents`."
           runbook: "outrider explain link.errors"
       - alert: "OutriderSwitchDown"
-        expr: "max by (node, gpu, nic, switch, job) (outrider_incident_open{fault=\"switch.down\"}) > 0"
+        expr: "max by (node, gpu, nic, switch, job) (outrider_incident_open{fault=\"switch.down\",response!~\"ignore|watch\"}) > 0"
         for: "1m"
         labels:
           severity: "critical"
@@ -529,10 +529,10 @@ groups:
           source: "rules"
         annotations:
           summary: "A switch is down: all ports connected to it lost their link.{{ range $k, $v := $labels }}{{ if eq $k \"node\" }} node {{ $v }}{{ end }}{{ if eq $k \"gpu\" }} gpu {{ $v }}{{ end }}{{ if eq $k \"nic\" }} nic {{ $v }}{{ end }}{{ if eq $k \"switch\" }} switch {{ $v }}{{ end }}{{ if eq $k \"job\" }} job {{ $v }}{{ end }}{{ end }}"
-          description: "Outrider confirmed switch.down. Response: page. Repair: investigate. Evidence and actions: `outrider incidents`."
+          description: "Outrider confirmed switch.down. Repair: investigate. Response, evidence and actions: `outrider incidents`."
           runbook: "outrider explain switch.down"
       - alert: "OutriderDomainLost"
-        expr: "max by (node, gpu, nic, switch, job) (outrider_incident_open{fault=\"domain.lost\"}) > 0"
+        expr: "max by (node, gpu, nic, switch, job) (outrider_incident_open{fault=\"domain.lost\",response!~\"ignore|watch\"}) > 0"
         for: "1m"
         labels:
           severity: "critical"
@@ -543,10 +543,10 @@ groups:
           source: "rules"
         annotations:
           summary: "A whole rack or other failure domain lost contact.{{ range $k, $v := $labels }}{{ if eq $k \"node\" }} node {{ $v }}{{ end }}{{ if eq $k \"gpu\" }} gpu {{ $v }}{{ end }}{{ if eq $k \"nic\" }} nic {{ $v }}{{ end }}{{ if eq $k \"switch\" }} switch {{ $v }}{{ end }}{{ if eq $k \"job\" }} job {{ $v }}{{ end }}{{ end }}"
-          description: "Outrider confirmed domain.lost. Response: page. Repair: investigate. Evidence and actions: `outrider incidents`."
+          description: "Outrider confirmed domain.lost. Repair: investigate. Response, evidence and actions: `outrider incidents`."
           runbook: "outrider explain domain.lost"
       - alert: "OutriderStorageHang"
-        expr: "max by (node, gpu, nic, switch, job) (outrider_incident_open{fault=\"storage.hang\"}) > 0"
+        expr: "max by (node, gpu, nic, switch, job) (outrider_incident_open{fault=\"storage.hang\",response!~\"ignore|watch\"}) > 0"
         for: "1m"
         labels:
           severity: "critical"
@@ -557,10 +557,10 @@ groups:
           source: "rules"
         annotations:
           summary: "A file system does not answer.{{ range $k, $v := $labels }}{{ if eq $k \"node\" }} node {{ $v }}{{ end }}{{ if eq $k \"gpu\" }} gpu {{ $v }}{{ end }}{{ if eq $k \"nic\" }} nic {{ $v }}{{ end }}{{ if eq $k \"switch\" }} switch {{ $v }}{{ end }}{{ if eq $k \"job\" }} job {{ $v }}{{ end }}{{ end }}"
-          description: "Outrider confirmed storage.hang. Response: restart. Repair: fix_storage. Evidence and actions: `outrider incidents`."
+          description: "Outrider confirmed storage.hang. Repair: fix_storage. Response, evidence and actions: `outrider incidents`."
           runbook: "outrider explain storage.hang"
       - alert: "OutriderStorageFull"
-        expr: "max by (node, gpu, nic, switch, job) (outrider_incident_open{fault=\"storage.full\"}) > 0"
+        expr: "max by (node, gpu, nic, switch, job) (outrider_incident_open{fault=\"storage.full\",response!~\"ignore|watch\"}) > 0"
         for: "2m"
         labels:
           severity: "warning"
@@ -571,10 +571,10 @@ groups:
           source: "rules"
         annotations:
           summary: "A file system is full.{{ range $k, $v := $labels }}{{ if eq $k \"node\" }} node {{ $v }}{{ end }}{{ if eq $k \"gpu\" }} gpu {{ $v }}{{ end }}{{ if eq $k \"nic\" }} nic {{ $v }}{{ end }}{{ if eq $k \"switch\" }} switch {{ $v }}{{ end }}{{ if eq $k \"job\" }} job {{ $v }}{{ end }}{{ end }}"
-          description: "Outrider confirmed storage.full. Response: page. Repair: fix_storage. Evidence and actions: `outrider incidents`."
+          description: "Outrider confirmed storage.full. Repair: fix_storage. Response, evidence and actions: `outrider incidents`."
           runbook: "outrider explain storage.full"
       - alert: "OutriderStorageErrors"
-        expr: "max by (node, gpu, nic, switch, job) (outrider_incident_open{fault=\"storage.errors\"}) > 0"
+        expr: "max by (node, gpu, nic, switch, job) (outrider_incident_open{fault=\"storage.errors\",response!~\"ignore|watch\"}) > 0"
         for: "2m"
         labels:
           severity: "warning"
@@ -585,10 +585,10 @@ groups:
           source: "rules"
         annotations:
           summary: "A disk or local file system of a node reports errors.{{ range $k, $v := $labels }}{{ if eq $k \"node\" }} node {{ $v }}{{ end }}{{ if eq $k \"gpu\" }} gpu {{ $v }}{{ end }}{{ if eq $k \"nic\" }} nic {{ $v }}{{ end }}{{ if eq $k \"switch\" }} switch {{ $v }}{{ end }}{{ if eq $k \"job\" }} job {{ $v }}{{ end }}{{ end }}"
-          description: "Outrider confirmed storage.errors. Response: drain. Repair: replace_part. Evidence and actions: `outrider incidents`."
+          description: "Outrider confirmed storage.errors. Repair: replace_part. Response, evidence and actions: `outrider incidents`."
           runbook: "outrider explain storage.errors"
       - alert: "OutriderJobRankExit"
-        expr: "max by (node, gpu, nic, switch, job) (outrider_incident_open{fault=\"job.rank_exit\"}) > 0"
+        expr: "max by (node, gpu, nic, switch, job) (outrider_incident_open{fault=\"job.rank_exit\",response!~\"ignore|watch\"}) > 0"
         for: "1m"
         labels:
           severity: "critical"
@@ -599,10 +599,10 @@ groups:
           source: "rules"
         annotations:
           summary: "A rank of a job exited unexpectedly.{{ range $k, $v := $labels }}{{ if eq $k \"node\" }} node {{ $v }}{{ end }}{{ if eq $k \"gpu\" }} gpu {{ $v }}{{ end }}{{ if eq $k \"nic\" }} nic {{ $v }}{{ end }}{{ if eq $k \"switch\" }} switch {{ $v }}{{ end }}{{ if eq $k \"job\" }} job {{ $v }}{{ end }}{{ end }}"
-          description: "Outrider confirmed job.rank_exit. Response: restart. Repair: fix_app. Evidence and actions: `outrider incidents`."
+          description: "Outrider confirmed job.rank_exit. Repair: fix_app. Response, evidence and actions: `outrider incidents`."
           runbook: "outrider explain job.rank_exit"
       - alert: "OutriderJobHang"
-        expr: "max by (node, gpu, nic, switch, job) (outrider_incident_open{fault=\"job.hang\"}) > 0"
+        expr: "max by (node, gpu, nic, switch, job) (outrider_incident_open{fault=\"job.hang\",response!~\"ignore|watch\"}) > 0"
         for: "1m"
         labels:
           severity: "critical"
@@ -613,10 +613,10 @@ groups:
           source: "rules"
         annotations:
           summary: "A job hangs: it makes no progress.{{ range $k, $v := $labels }}{{ if eq $k \"node\" }} node {{ $v }}{{ end }}{{ if eq $k \"gpu\" }} gpu {{ $v }}{{ end }}{{ if eq $k \"nic\" }} nic {{ $v }}{{ end }}{{ if eq $k \"switch\" }} switch {{ $v }}{{ end }}{{ if eq $k \"job\" }} job {{ $v }}{{ end }}{{ end }}"
-          description: "Outrider confirmed job.hang. Response: restart. Repair: investigate. Evidence and actions: `outrider incidents`."
+          description: "Outrider confirmed job.hang. Repair: investigate. Response, evidence and actions: `outrider incidents`."
           runbook: "outrider explain job.hang"
       - alert: "OutriderJobStanding"
-        expr: "max by (node, gpu, nic, switch, job) (outrider_incident_open{fault=\"job.standing\"}) > 0"
+        expr: "max by (node, gpu, nic, switch, job) (outrider_incident_open{fault=\"job.standing\",response!~\"ignore|watch\"}) > 0"
         for: "1m"
         labels:
           severity: "critical"
@@ -627,10 +627,10 @@ groups:
           source: "rules"
         annotations:
           summary: "A job stands, and nothing brings it back.{{ range $k, $v := $labels }}{{ if eq $k \"node\" }} node {{ $v }}{{ end }}{{ if eq $k \"gpu\" }} gpu {{ $v }}{{ end }}{{ if eq $k \"nic\" }} nic {{ $v }}{{ end }}{{ if eq $k \"switch\" }} switch {{ $v }}{{ end }}{{ if eq $k \"job\" }} job {{ $v }}{{ end }}{{ end }}"
-          description: "Outrider confirmed job.standing. Response: page. Repair: investigate. Evidence and actions: `outrider incidents`."
+          description: "Outrider confirmed job.standing. Repair: investigate. Response, evidence and actions: `outrider incidents`."
           runbook: "outrider explain job.standing"
       - alert: "OutriderJobDesync"
-        expr: "max by (node, gpu, nic, switch, job) (outrider_incident_open{fault=\"job.desync\"}) > 0"
+        expr: "max by (node, gpu, nic, switch, job) (outrider_incident_open{fault=\"job.desync\",response!~\"ignore|watch\"}) > 0"
         for: "1m"
         labels:
           severity: "critical"
@@ -641,10 +641,10 @@ groups:
           source: "rules"
         annotations:
           summary: "Ranks of a job called different collective operations.{{ range $k, $v := $labels }}{{ if eq $k \"node\" }} node {{ $v }}{{ end }}{{ if eq $k \"gpu\" }} gpu {{ $v }}{{ end }}{{ if eq $k \"nic\" }} nic {{ $v }}{{ end }}{{ if eq $k \"switch\" }} switch {{ $v }}{{ end }}{{ if eq $k \"job\" }} job {{ $v }}{{ end }}{{ end }}"
-          description: "Outrider confirmed job.desync. Response: restart. Repair: fix_app. Evidence and actions: `outrider incidents`."
+          description: "Outrider confirmed job.desync. Repair: fix_app. Response, evidence and actions: `outrider incidents`."
           runbook: "outrider explain job.desync"
       - alert: "OutriderJobStraggler"
-        expr: "max by (node, gpu, nic, switch, job) (outrider_incident_open{fault=\"job.straggler\"}) > 0"
+        expr: "max by (node, gpu, nic, switch, job) (outrider_incident_open{fault=\"job.straggler\",response!~\"ignore|watch\"}) > 0"
         for: "2m"
         labels:
           severity: "warning"
@@ -655,10 +655,10 @@ groups:
           source: "rules"
         annotations:
           summary: "A rank is always slower than its equals, or the whole job has slowed down.{{ range $k, $v := $labels }}{{ if eq $k \"node\" }} node {{ $v }}{{ end }}{{ if eq $k \"gpu\" }} gpu {{ $v }}{{ end }}{{ if eq $k \"nic\" }} nic {{ $v }}{{ end }}{{ if eq $k \"switch\" }} switch {{ $v }}{{ end }}{{ if eq $k \"job\" }} job {{ $v }}{{ end }}{{ end }}"
-          description: "Outrider confirmed job.straggler. Response: page. Repair: investigate. Evidence and actions: `outrider incidents`."
+          description: "Outrider confirmed job.straggler. Repair: investigate. Response, evidence and actions: `outrider incidents`."
           runbook: "outrider explain job.straggler"
       - alert: "OutriderJobOom"
-        expr: "max by (node, gpu, nic, switch, job) (outrider_incident_open{fault=\"job.oom\"}) > 0"
+        expr: "max by (node, gpu, nic, switch, job) (outrider_incident_open{fault=\"job.oom\",response!~\"ignore|watch\"}) > 0"
         for: "2m"
         labels:
           severity: "warning"
@@ -669,10 +669,10 @@ groups:
           source: "rules"
         annotations:
           summary: "A rank ran out of memory.{{ range $k, $v := $labels }}{{ if eq $k \"node\" }} node {{ $v }}{{ end }}{{ if eq $k \"gpu\" }} gpu {{ $v }}{{ end }}{{ if eq $k \"nic\" }} nic {{ $v }}{{ end }}{{ if eq $k \"switch\" }} switch {{ $v }}{{ end }}{{ if eq $k \"job\" }} job {{ $v }}{{ end }}{{ end }}"
-          description: "Outrider confirmed job.oom. Response: page. Repair: fix_app. Evidence and actions: `outrider incidents`."
+          description: "Outrider confirmed job.oom. Repair: fix_app. Response, evidence and actions: `outrider incidents`."
           runbook: "outrider explain job.oom"
       - alert: "OutriderJobAppError"
-        expr: "max by (node, gpu, nic, switch, job) (outrider_incident_open{fault=\"job.app_error\"}) > 0"
+        expr: "max by (node, gpu, nic, switch, job) (outrider_incident_open{fault=\"job.app_error\",response!~\"ignore|watch\"}) > 0"
         for: "2m"
         labels:
           severity: "warning"
@@ -683,10 +683,10 @@ groups:
           source: "rules"
         annotations:
           summary: "A rank exited with an error in the program.{{ range $k, $v := $labels }}{{ if eq $k \"node\" }} node {{ $v }}{{ end }}{{ if eq $k \"gpu\" }} gpu {{ $v }}{{ end }}{{ if eq $k \"nic\" }} nic {{ $v }}{{ end }}{{ if eq $k \"switch\" }} switch {{ $v }}{{ end }}{{ if eq $k \"job\" }} job {{ $v }}{{ end }}{{ end }}"
-          description: "Outrider confirmed job.app_error. Response: page. Repair: fix_app. Evidence and actions: `outrider incidents`."
+          description: "Outrider confirmed job.app_error. Repair: fix_app. Response, evidence and actions: `outrider incidents`."
           runbook: "outrider explain job.app_error"
       - alert: "OutriderJobLossNan"
-        expr: "max by (node, gpu, nic, switch, job) (outrider_incident_open{fault=\"job.loss_nan\"}) > 0"
+        expr: "max by (node, gpu, nic, switch, job) (outrider_incident_open{fault=\"job.loss_nan\",response!~\"ignore|watch\"}) > 0"
         for: "1m"
         labels:
           severity: "critical"
@@ -697,10 +697,10 @@ groups:
           source: "rules"
         annotations:
           summary: "The loss or a gradient is NaN or infinite.{{ range $k, $v := $labels }}{{ if eq $k \"node\" }} node {{ $v }}{{ end }}{{ if eq $k \"gpu\" }} gpu {{ $v }}{{ end }}{{ if eq $k \"nic\" }} nic {{ $v }}{{ end }}{{ if eq $k \"switch\" }} switch {{ $v }}{{ end }}{{ if eq $k \"job\" }} job {{ $v }}{{ end }}{{ end }}"
-          description: "Outrider confirmed job.loss_nan. Response: page. Repair: fix_app. Evidence and actions: `outrider incidents`."
+          description: "Outrider confirmed job.loss_nan. Repair: fix_app. Response, evidence and actions: `outrider incidents`."
           runbook: "outrider explain job.loss_nan"
       - alert: "OutriderJobLossSpike"
-        expr: "max by (node, gpu, nic, switch, job) (outrider_incident_open{fault=\"job.loss_spike\"}) > 0"
+        expr: "max by (node, gpu, nic, switch, job) (outrider_incident_open{fault=\"job.loss_spike\",response!~\"ignore|watch\"}) > 0"
         for: "2m"
         labels:
           severity: "warning"
@@ -711,10 +711,10 @@ groups:
           source: "rules"
         annotations:
           summary: "The loss is far above its previous values.{{ range $k, $v := $labels }}{{ if eq $k \"node\" }} node {{ $v }}{{ end }}{{ if eq $k \"gpu\" }} gpu {{ $v }}{{ end }}{{ if eq $k \"nic\" }} nic {{ $v }}{{ end }}{{ if eq $k \"switch\" }} switch {{ $v }}{{ end }}{{ if eq $k \"job\" }} job {{ $v }}{{ end }}{{ end }}"
-          description: "Outrider confirmed job.loss_spike. Response: watch. Repair: fix_app. Evidence and actions: `outrider incidents`."
+          description: "Outrider confirmed job.loss_spike. Repair: fix_app. Response, evidence and actions: `outrider incidents`."
           runbook: "outrider explain job.loss_spike"
       - alert: "OutriderJobBadBatch"
-        expr: "max by (node, gpu, nic, switch, job) (outrider_incident_open{fault=\"job.bad_batch\"}) > 0"
+        expr: "max by (node, gpu, nic, switch, job) (outrider_incident_open{fault=\"job.bad_batch\",response!~\"ignore|watch\"}) > 0"
         for: "1m"
         labels:
           severity: "critical"
@@ -725,10 +725,10 @@ groups:
           source: "rules"
         annotations:
           summary: "A step spoils the loss again in its replay: the data or the program is the cause.{{ range $k, $v := $labels }}{{ if eq $k \"node\" }} node {{ $v }}{{ end }}{{ if eq $k \"gpu\" }} gpu {{ $v }}{{ end }}{{ if eq $k \"nic\" }} nic {{ $v }}{{ end }}{{ if eq $k \"switch\" }} switch {{ $v }}{{ end }}{{ if eq $k \"job\" }} job {{ $v }}{{ end }}{{ end }}"
-          description: "Outrider confirmed job.bad_batch. Response: page. Repair: fix_app. Evidence and actions: `outrider incidents`."
+          description: "Outrider confirmed job.bad_batch. Repair: fix_app. Response, evidence and actions: `outrider incidents`."
           runbook: "outrider explain job.bad_batch"
       - alert: "OutriderJobLossStagnant"
-        expr: "max by (node, gpu, nic, switch, job) (outrider_incident_open{fault=\"job.loss_stagnant\"}) > 0"
+        expr: "max by (node, gpu, nic, switch, job) (outrider_incident_open{fault=\"job.loss_stagnant\",response!~\"ignore|watch\"}) > 0"
         for: "2m"
         labels:
           severity: "warning"
@@ -739,10 +739,10 @@ groups:
           source: "rules"
         annotations:
           summary: "The job makes steps, but the model does not learn.{{ range $k, $v := $labels }}{{ if eq $k \"node\" }} node {{ $v }}{{ end }}{{ if eq $k \"gpu\" }} gpu {{ $v }}{{ end }}{{ if eq $k \"nic\" }} nic {{ $v }}{{ end }}{{ if eq $k \"switch\" }} switch {{ $v }}{{ end }}{{ if eq $k \"job\" }} job {{ $v }}{{ end }}{{ end }}"
-          description: "Outrider confirmed job.loss_stagnant. Response: page. Repair: fix_app. Evidence and actions: `outrider incidents`."
+          description: "Outrider confirmed job.loss_stagnant. Repair: fix_app. Response, evidence and actions: `outrider incidents`."
           runbook: "outrider explain job.loss_stagnant"
       - alert: "OutriderJobDataloaderStall"
-        expr: "max by (node, gpu, nic, switch, job) (outrider_incident_open{fault=\"job.dataloader_stall\"}) > 0"
+        expr: "max by (node, gpu, nic, switch, job) (outrider_incident_open{fault=\"job.dataloader_stall\",response!~\"ignore|watch\"}) > 0"
         for: "1m"
         labels:
           severity: "critical"
@@ -753,10 +753,10 @@ groups:
           source: "rules"
         annotations:
           summary: "A data loader hangs.{{ range $k, $v := $labels }}{{ if eq $k \"node\" }} node {{ $v }}{{ end }}{{ if eq $k \"gpu\" }} gpu {{ $v }}{{ end }}{{ if eq $k \"nic\" }} nic {{ $v }}{{ end }}{{ if eq $k \"switch\" }} switch {{ $v }}{{ end }}{{ if eq $k \"job\" }} job {{ $v }}{{ end }}{{ end }}"
-          description: "Outrider confirmed job.dataloader_stall. Response: restart. Repair: fix_data. Evidence and actions: `outrider incidents`."
+          description: "Outrider confirmed job.dataloader_stall. Repair: fix_data. Response, evidence and actions: `outrider incidents`."
           runbook: "outrider explain job.dataloader_stall"
       - alert: "OutriderJobResumeMismatch"
-        expr: "max by (node, gpu, nic, switch, job) (outrider_incident_open{fault=\"job.resume_mismatch\"}) > 0"
+        expr: "max by (node, gpu, nic, switch, job) (outrider_incident_open{fault=\"job.resume_mismatch\",response!~\"ignore|watch\"}) > 0"
         for: "1m"
         labels:
           severity: "critical"
@@ -767,10 +767,10 @@ groups:
           source: "rules"
         annotations:
           summary: "A job resumed with a state that differs from its snapshot.{{ range $k, $v := $labels }}{{ if eq $k \"node\" }} node {{ $v }}{{ end }}{{ if eq $k \"gpu\" }} gpu {{ $v }}{{ end }}{{ if eq $k \"nic\" }} nic {{ $v }}{{ end }}{{ if eq $k \"switch\" }} switch {{ $v }}{{ end }}{{ if eq $k \"job\" }} job {{ $v }}{{ end }}{{ end }}"
-          description: "Outrider confirmed job.resume_mismatch. Response: page. Repair: fix_app. Evidence and actions: `outrider incidents`."
+          description: "Outrider confirmed job.resume_mismatch. Repair: fix_app. Response, evidence and actions: `outrider incidents`."
           runbook: "outrider explain job.resume_mismatch"
       - alert: "OutriderJobSnapshotFailed"
-        expr: "max by (node, gpu, nic, switch, job) (outrider_incident_open{fault=\"job.snapshot_failed\"}) > 0"
+        expr: "max by (node, gpu, nic, switch, job) (outrider_incident_open{fault=\"job.snapshot_failed\",response!~\"ignore|watch\"}) > 0"
         for: "2m"
         labels:
           severity: "warning"
@@ -781,7 +781,7 @@ groups:
           source: "rules"
         annotations:
           summary: "A snapshot could not be written or verified.{{ range $k, $v := $labels }}{{ if eq $k \"node\" }} node {{ $v }}{{ end }}{{ if eq $k \"gpu\" }} gpu {{ $v }}{{ end }}{{ if eq $k \"nic\" }} nic {{ $v }}{{ end }}{{ if eq $k \"switch\" }} switch {{ $v }}{{ end }}{{ if eq $k \"job\" }} job {{ $v }}{{ end }}{{ end }}"
-          description: "Outrider confirmed job.snapshot_failed. Response: page. Repair: fix_storage. Evidence and actions: `outrider incidents`."
+          description: "Outrider confirmed job.snapshot_failed. Repair: fix_storage. Response, evidence and actions: `outrider incidents`."
           runbook: "outrider explain job.snapshot_failed"
       - alert: "OutriderJobPlannedStop"
         expr: "max by (node, gpu, nic, switch, job) (outrider_incident_open{fault=\"job.planned_stop\"}) > 0"
@@ -795,10 +795,10 @@ groups:
           source: "rules"
         annotations:
           summary: "A job was stopped by its scheduler or owner.{{ range $k, $v := $labels }}{{ if eq $k \"node\" }} node {{ $v }}{{ end }}{{ if eq $k \"gpu\" }} gpu {{ $v }}{{ end }}{{ if eq $k \"nic\" }} nic {{ $v }}{{ end }}{{ if eq $k \"switch\" }} switch {{ $v }}{{ end }}{{ if eq $k \"job\" }} job {{ $v }}{{ end }}{{ end }}"
-          description: "Outrider confirmed job.planned_stop. Response: ignore. Repair: none. Evidence and actions: `outrider incidents`."
+          description: "Outrider confirmed job.planned_stop. Repair: none. Response, evidence and actions: `outrider incidents`."
           runbook: "outrider explain job.planned_stop"
       - alert: "OutriderGpuPcie"
-        expr: "max by (node, gpu, nic, switch, job) (outrider_incident_open{fault=\"gpu.pcie\"}) > 0"
+        expr: "max by (node, gpu, nic, switch, job) (outrider_incident_open{fault=\"gpu.pcie\",response!~\"ignore|watch\"}) > 0"
         for: "2m"
         labels:
           severity: "warning"
@@ -809,10 +809,10 @@ groups:
           source: "rules"
         annotations:
           summary: "The PCIe path to a GPU has errors.{{ range $k, $v := $labels }}{{ if eq $k \"node\" }} node {{ $v }}{{ end }}{{ if eq $k \"gpu\" }} gpu {{ $v }}{{ end }}{{ if eq $k \"nic\" }} nic {{ $v }}{{ end }}{{ if eq $k \"switch\" }} switch {{ $v }}{{ end }}{{ if eq $k \"job\" }} job {{ $v }}{{ end }}{{ end }}"
-          description: "Outrider confirmed gpu.pcie. Response: page. Repair: investigate. Evidence and actions: `outrider incidents`."
+          description: "Outrider confirmed gpu.pcie. Repair: investigate. Response, evidence and actions: `outrider incidents`."
           runbook: "outrider explain gpu.pcie"
       - alert: "OutriderNodePcie"
-        expr: "max by (node, gpu, nic, switch, job) (outrider_incident_open{fault=\"node.pcie\"}) > 0"
+        expr: "max by (node, gpu, nic, switch, job) (outrider_incident_open{fault=\"node.pcie\",response!~\"ignore|watch\"}) > 0"
         for: "2m"
         labels:
           severity: "warning"
@@ -823,10 +823,10 @@ groups:
           source: "rules"
         annotations:
           summary: "A PCIe port of a node has errors.{{ range $k, $v := $labels }}{{ if eq $k \"node\" }} node {{ $v }}{{ end }}{{ if eq $k \"gpu\" }} gpu {{ $v }}{{ end }}{{ if eq $k \"nic\" }} nic {{ $v }}{{ end }}{{ if eq $k \"switch\" }} switch {{ $v }}{{ end }}{{ if eq $k \"job\" }} job {{ $v }}{{ end }}{{ end }}"
-          description: "Outrider confirmed node.pcie. Response: page. Repair: investigate. Evidence and actions: `outrider incidents`."
+          description: "Outrider confirmed node.pcie. Repair: investigate. Response, evidence and actions: `outrider incidents`."
           runbook: "outrider explain node.pcie"
       - alert: "OutriderNodeDriverMismatch"
-        expr: "max by (node, gpu, nic, switch, job) (outrider_incident_open{fault=\"node.driver_mismatch\"}) > 0"
+        expr: "max by (node, gpu, nic, switch, job) (outrider_incident_open{fault=\"node.driver_mismatch\",response!~\"ignore|watch\"}) > 0"
         for: "2m"
         labels:
           severity: "warning"
@@ -837,10 +837,10 @@ groups:
           source: "rules"
         annotations:
           summary: "The NVIDIA driver in the kernel and its libraries have different versions.{{ range $k, $v := $labels }}{{ if eq $k \"node\" }} node {{ $v }}{{ end }}{{ if eq $k \"gpu\" }} gpu {{ $v }}{{ end }}{{ if eq $k \"nic\" }} nic {{ $v }}{{ end }}{{ if eq $k \"switch\" }} switch {{ $v }}{{ end }}{{ if eq $k \"job\" }} job {{ $v }}{{ end }}{{ end }}"
-          description: "Outrider confirmed node.driver_mismatch. Response: drain. Repair: reboot_node. Evidence and actions: `outrider incidents`."
+          description: "Outrider confirmed node.driver_mismatch. Repair: reboot_node. Response, evidence and actions: `outrider incidents`."
           runbook: "outrider explain node.driver_mismatch"
       - alert: "OutriderNodeFabric"
-        expr: "max by (node, gpu, nic, switch, job) (outrider_incident_open{fault=\"node.fabric\"}) > 0"
+        expr: "max by (node, gpu, nic, switch, job) (outrider_incident_open{fault=\"node.fabric\",response!~\"ignore|watch\"}) > 0"
         for: "2m"
         labels:
           severity: "warning"
@@ -851,10 +851,10 @@ groups:
           source: "rules"
         annotations:
           summary: "The NVLink fabric of a node is not ready.{{ range $k, $v := $labels }}{{ if eq $k \"node\" }} node {{ $v }}{{ end }}{{ if eq $k \"gpu\" }} gpu {{ $v }}{{ end }}{{ if eq $k \"nic\" }} nic {{ $v }}{{ end }}{{ if eq $k \"switch\" }} switch {{ $v }}{{ end }}{{ if eq $k \"job\" }} job {{ $v }}{{ end }}{{ end }}"
-          description: "Outrider confirmed node.fabric. Response: drain. Repair: investigate. Evidence and actions: `outrider incidents`."
+          description: "Outrider confirmed node.fabric. Repair: investigate. Response, evidence and actions: `outrider incidents`."
           runbook: "outrider explain node.fabric"
       - alert: "OutriderNodeCheckFailed"
-        expr: "max by (node, gpu, nic, switch, job) (outrider_incident_open{fault=\"node.check_failed\"}) > 0"
+        expr: "max by (node, gpu, nic, switch, job) (outrider_incident_open{fault=\"node.check_failed\",response!~\"ignore|watch\"}) > 0"
         for: "2m"
         labels:
           severity: "warning"
@@ -865,10 +865,10 @@ groups:
           source: "rules"
         annotations:
           summary: "A node failed a check before a job started.{{ range $k, $v := $labels }}{{ if eq $k \"node\" }} node {{ $v }}{{ end }}{{ if eq $k \"gpu\" }} gpu {{ $v }}{{ end }}{{ if eq $k \"nic\" }} nic {{ $v }}{{ end }}{{ if eq $k \"switch\" }} switch {{ $v }}{{ end }}{{ if eq $k \"job\" }} job {{ $v }}{{ end }}{{ end }}"
-          description: "Outrider confirmed node.check_failed. Response: page. Repair: investigate. Evidence and actions: `outrider incidents`."
+          description: "Outrider confirmed node.check_failed. Repair: investigate. Response, evidence and actions: `outrider incidents`."
           runbook: "outrider explain node.check_failed"
       - alert: "OutriderNodeReported"
-        expr: "max by (node, gpu, nic, switch, job) (outrider_incident_open{fault=\"node.reported\"}) > 0"
+        expr: "max by (node, gpu, nic, switch, job) (outrider_incident_open{fault=\"node.reported\",response!~\"ignore|watch\"}) > 0"
         for: "2m"
         labels:
           severity: "warning"
@@ -879,10 +879,10 @@ groups:
           source: "rules"
         annotations:
           summary: "Another tool reports a problem of a node.{{ range $k, $v := $labels }}{{ if eq $k \"node\" }} node {{ $v }}{{ end }}{{ if eq $k \"gpu\" }} gpu {{ $v }}{{ end }}{{ if eq $k \"nic\" }} nic {{ $v }}{{ end }}{{ if eq $k \"switch\" }} switch {{ $v }}{{ end }}{{ if eq $k \"job\" }} job {{ $v }}{{ end }}{{ end }}"
-          description: "Outrider confirmed node.reported. Response: page. Repair: investigate. Evidence and actions: `outrider incidents`."
+          description: "Outrider confirmed node.reported. Repair: investigate. Response, evidence and actions: `outrider incidents`."
           runbook: "outrider explain node.reported"
       - alert: "OutriderNodeLimit"
-        expr: "max by (node, gpu, nic, switch, job) (outrider_incident_open{fault=\"node.limit\"}) > 0"
+        expr: "max by (node, gpu, nic, switch, job) (outrider_incident_open{fault=\"node.limit\",response!~\"ignore|watch\"}) > 0"
         for: "2m"
         labels:
           severity: "warning"
@@ -893,10 +893,10 @@ groups:
           source: "rules"
         annotations:
           summary: "A node has reached a limit of its operating system.{{ range $k, $v := $labels }}{{ if eq $k \"node\" }} node {{ $v }}{{ end }}{{ if eq $k \"gpu\" }} gpu {{ $v }}{{ end }}{{ if eq $k \"nic\" }} nic {{ $v }}{{ end }}{{ if eq $k \"switch\" }} switch {{ $v }}{{ end }}{{ if eq $k \"job\" }} job {{ $v }}{{ end }}{{ end }}"
-          description: "Outrider confirmed node.limit. Response: page. Repair: investigate. Evidence and actions: `outrider incidents`."
+          description: "Outrider confirmed node.limit. Repair: investigate. Response, evidence and actions: `outrider incidents`."
           runbook: "outrider explain node.limit"
       - alert: "OutriderJobStartFailed"
-        expr: "max by (node, gpu, nic, switch, job) (outrider_incident_open{fault=\"job.start_failed\"}) > 0"
+        expr: "max by (node, gpu, nic, switch, job) (outrider_incident_open{fault=\"job.start_failed\",response!~\"ignore|watch\"}) > 0"
         for: "2m"
         labels:
           severity: "warning"
@@ -907,10 +907,10 @@ groups:
           source: "rules"
         annotations:
           summary: "The processes of a job could not connect to each other at the start.{{ range $k, $v := $labels }}{{ if eq $k \"node\" }} node {{ $v }}{{ end }}{{ if eq $k \"gpu\" }} gpu {{ $v }}{{ end }}{{ if eq $k \"nic\" }} nic {{ $v }}{{ end }}{{ if eq $k \"switch\" }} switch {{ $v }}{{ end }}{{ if eq $k \"job\" }} job {{ $v }}{{ end }}{{ end }}"
-          description: "Outrider confirmed job.start_failed. Response: page. Repair: investigate. Evidence and actions: `outrider incidents`."
+          description: "Outrider confirmed job.start_failed. Repair: investigate. Response, evidence and actions: `outrider incidents`."
           runbook: "outrider explain job.start_failed"
       - alert: "OutriderMonitorWitnessLost"
-        expr: "max by (node, gpu, nic, switch, job) (outrider_incident_open{fault=\"monitor.witness_lost\"}) > 0"
+        expr: "max by (node, gpu, nic, switch, job) (outrider_incident_open{fault=\"monitor.witness_lost\",response!~\"ignore|watch\"}) > 0"
         for: "2m"
         labels:
           severity: "warning"
@@ -921,10 +921,10 @@ groups:
           source: "rules"
         annotations:
           summary: "A witness is down or slow.{{ range $k, $v := $labels }}{{ if eq $k \"node\" }} node {{ $v }}{{ end }}{{ if eq $k \"gpu\" }} gpu {{ $v }}{{ end }}{{ if eq $k \"nic\" }} nic {{ $v }}{{ end }}{{ if eq $k \"switch\" }} switch {{ $v }}{{ end }}{{ if eq $k \"job\" }} job {{ $v }}{{ end }}{{ end }}"
-          description: "Outrider confirmed monitor.witness_lost. Response: page. Repair: none. Evidence and actions: `outrider incidents`."
+          description: "Outrider confirmed monitor.witness_lost. Repair: none. Response, evidence and actions: `outrider incidents`."
           runbook: "outrider explain monitor.witness_lost"
       - alert: "OutriderMonitorBlind"
-        expr: "max by (node, gpu, nic, switch, job) (outrider_incident_open{fault=\"monitor.blind\"}) > 0"
+        expr: "max by (node, gpu, nic, switch, job) (outrider_incident_open{fault=\"monitor.blind\",response!~\"ignore|watch\"}) > 0"
         for: "1m"
         labels:
           severity: "critical"
@@ -935,7 +935,7 @@ groups:
           source: "rules"
         annotations:
           summary: "Outrider has lost contact to too many nodes to detect faults.{{ range $k, $v := $labels }}{{ if eq $k \"node\" }} node {{ $v }}{{ end }}{{ if eq $k \"gpu\" }} gpu {{ $v }}{{ end }}{{ if eq $k \"nic\" }} nic {{ $v }}{{ end }}{{ if eq $k \"switch\" }} switch {{ $v }}{{ end }}{{ if eq $k \"job\" }} job {{ $v }}{{ end }}{{ end }}"
-          description: "Outrider confirmed monitor.blind. Response: page. Repair: investigate. Evidence and actions: `outrider incidents`."
+          description: "Outrider confirmed monitor.blind. Repair: investigate. Response, evidence and actions: `outrider incidents`."
           runbook: "outrider explain monitor.blind"
   - name: "outrider-itself"
     rules:

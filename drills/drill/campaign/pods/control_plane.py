@@ -11,7 +11,7 @@ from typing import Final
 
 from drills.drill.campaign.pods.site import API_PORT, API_SERVICE, SERVICE_RANGE, PodSite
 from drills.drill.processes import DrillError, end, start, until
-from outrider.wire import JsonObject
+from outrider.protocol.wire import JsonObject
 
 #: Longest start of the cluster's parts on a slow, busy machine, seconds.
 CLUSTER_UP_SECONDS: Final = 240.0

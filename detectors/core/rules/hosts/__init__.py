@@ -1,0 +1,1 @@
+"""Rules about machines: their heartbeats, kernels and storage."""

@@ -1,0 +1,1 @@
+"""Rules about jobs: exits, hangs, pace, loss and resumes."""

@@ -1,0 +1,440 @@
+"""Detect ranks that end, and distinguish causes, victims and planned stops.
+
+The cause is the rank that ended without reporting an error before. A rank that lost a peer
+(transport error), that its own watchdog aborted (SIGABRT) or that was asked to stop (SIGTERM) is a
+victim: it joins, and opens nothing while the search for the cause is still on.
+
+What the rank printed or raised names the fault, by its entry in the catalogue of messages. That
+entry also says whether a restart can help. A job's own text never takes a node out of service.
+
+The kernel's report of why a rank ended may arrive just after the exit. Launchers restart a job on
+the same nodes before it could change that order, so their exits are confirmed a moment later.
+"""
+
+from collections.abc import Mapping
+from math import inf
+
+from detectors.core.rules.base import ExitCause, Handler, Rule, RuleContext
+from detectors.core.rules.hosts.messages import reason_of
+from detectors.core.rules.hosts.silent_nodes import SilenceRule
+from detectors.core.rules.jobs.rank_errors import RankErrors
+from detectors.core.rules.network.port_links import PEER_ERROR_SECONDS
+from detectors.core.state import JobState
+from outrider.catalogue import FAULTS
+from outrider.catalogue.message_book import MessageBook
+from outrider.incidents import OF_A_MACHINE, Evidence, StopKind, VoteDetails, confirmation, vote_key
+from outrider.signals import (
+    CollectiveErrorPayload,
+    CollectiveTimeoutPayload,
+    ProcessExitPayload,
+    RankErrorPayload,
+    Signal,
+    Subject,
+)
+
+#: Reasons by which schedulers and launchers say that an end was wanted.
+PLANNED = frozenset(
+    {
+        "preempted",
+        "time_limit",
+        "timeout",
+        "cancelled",
+        "canceled",
+        "requeued",
+        "requeue",
+        "planned",
+        "drained",
+        "asked",
+    }
+)
+#: Exit codes of processes that something else stopped: SIGABRT (their own watchdog), SIGTERM,
+#: SIGINT; as shells write them too.
+VICTIM_CODES = frozenset({-6, 134, -15, 143, -2, 130})
+TERMINATED = frozenset({-15, 143, -2, 130})
+#: SIGKILL, which follows SIGTERM where a rank takes too long to end.
+KILLED = frozenset({-9, 137})
+#: How long a victim's exit waits for its cause; longer while a node of the job is silent, for at
+#: most its hard limit.
+SHORT_SECONDS, CAUSE_SECONDS = 10.0, 40.0
+#: Reasons of `PLANNED` after which the job is to start again.
+FOR_A_RESTART = frozenset({"requeued", "requeue", "asked"})
+#: Ranks that get SIGTERM later than this after a failure were not ended for it, but by a person.
+TEARDOWN_SECONDS = 60.0
+#: A suspicion about an exit is repeated this long; by then the council has long acted.
+LASTS_SECONDS = 60.0
+
+
+class ExitRule(Rule):
+    """Judge exits of ranks for one witness. The other rules are asked for their causes.
+
+    Args:
+        silence: knows the silent nodes, and the nodes that ranks have lost.
+        messages: the catalogue of messages with the site's entries.
+    """
+
+    def __init__(self, context: RuleContext, silence: SilenceRule, messages: MessageBook) -> None:
+        super().__init__(context)
+        self._silence = silence
+        self._errors = RankErrors(messages)
+        #: (job, rank) -> when its own collective failed in this attempt.
+        self._complained: dict[tuple[str, int], float] = {}
+        #: job -> (when, rank, code, when to look): the first victim, waiting for a cause.
+        self._waiting: dict[str, tuple[float, int, int, float]] = {}
+        #: job -> (rank, code, when to look): an exit whose node's port may turn out to be down.
+        self._open: dict[str, tuple[int, int, float]] = {}
+        #: Key of a suspected exit -> until when a report of the kernel is awaited.
+        self._unsure: dict[str, float] = {}
+
+    def reads(self) -> Mapping[str, Handler]:
+        return {
+            "collective_error": self._peer_error,
+            "collective_timeout": self._peer_error,
+            "rank_error": self._rank_error,
+            "process_exit": self._exit,
+        }
+
+    def _rank_error(self, signal: Signal, payload: RankErrorPayload, now: float) -> None:
+        """Keep a rank's error. If its exit was reported first, add what the error says."""
+        state = self.cluster.job_of(signal, payload, now)
+        if state is None:
+            return
+        self._errors.add(state, signal, payload, now)
+        rank = next(iter(state.exits), None) if signal.rank is None else signal.rank
+        if rank is None or rank not in state.exits or not (error := self._errors.of(state, rank)):
+            return
+        key = vote_key("job.rank_exit", Subject(job=state.name, rank=rank), state.incarnation)
+        if (known := self.suspicions.by_key.get(key)) is None or known.reason_code != "exit":
+            return
+        code = state.exits[rank][0]
+        if key in self._unsure and error.message.fault != known.fault:
+            del self._unsure[key]
+            self.suspicions.retract(key, now, f"it is {error.message.fault}")
+            self._first(state, rank, code, now)
+        else:  # the restart is under way, so the incident keeps its class
+            known.reason += f". {reason_of(error.message, known.subject)}"
+            known.reason_code = error.message.name
+            known.evidence.append(error.evidence)
+            self.suspicions.dirty[key] = None
+
+    def job_advanced(self, state: JobState, now: float) -> None:
+        self._errors.job_advanced(state.name, now)
+
+    def _peer_error(
+        self,
+        signal: Signal,
+        payload: CollectiveErrorPayload | CollectiveTimeoutPayload,
+        now: float,
+    ) -> None:
+        """Note that a rank's collective failed: if the rank ends now, it is a victim."""
+        has_failed = not payload.recovered and payload.by != "ras"
+        if signal.job is not None and signal.rank is not None and has_failed:
+            if len(self._complained) > 100_000:
+                self._complained.clear()
+            self._complained[(signal.job, signal.rank)] = now
+
+    def _exit(self, signal: Signal, payload: ProcessExitPayload, now: float) -> None:
+        """Judge a rank's process that ended."""
+        state = self.cluster.job_of(signal, payload, now)
+        if state is None or not isinstance(signal.value, int | float):
+            return
+        code, rank = int(signal.value), signal.rank
+        if code in KILLED and payload.asked_to_stop:
+            code = -15
+        reason = (payload.reason or "").lower().replace(" ", "_").replace("-", "_")
+        if reason == "start_failed":
+            self._start_failed(state, rank, signal.text, now)
+            state.failed_t = now if state.failed_t is None else state.failed_t
+            return
+        if rank is not None:
+            state.exits[rank] = (code, now)
+        self._note_outcome(state, rank, code, reason, now)
+        if reason in PLANNED or (state.phase == "end" and code == 0):
+            self._planned(state, reason or "end", now)
+            return
+        if (
+            code == 0
+            and len(state.exits) == state.size
+            and all(one == 0 for one, _ in state.exits.values())
+        ):
+            # All ranks ended with code 0: the job has finished and cannot hang.
+            state.ended = True
+        if state.planned or code == 0 or rank is None:
+            return
+        if reason in ("oom", "out_of_memory", "oom_killed"):
+            self._suspect_exit(
+                state,
+                rank,
+                code,
+                now,
+                "job.oom",
+                f"rank {rank} ran out of memory",
+                "oom",
+                "restart",
+            )
+        elif code in VICTIM_CODES or (state.name, rank) in self._complained:
+            text = f"rank {rank} ended with {_words(code)}"
+            lead = None if code in TERMINATED else self.rules.exit_lead(state, rank, now)
+            if lead and lead.is_suspected and self._cause(state, rank, text, now) is True:
+                return
+            self._waiting.setdefault(state.name, (now, rank, code, now + SHORT_SECONDS))
+        elif (lead := self.rules.exit_lead(state, rank, now)) and lead.open_until is not None:
+            self._open.setdefault(state.name, (rank, code, lead.open_until))
+        else:
+            self._first(state, rank, code, now)
+
+    def _cause(self, state: JobState, rank: int, text: str, now: float) -> ExitCause:
+        """Return what the other rules know of why a rank ended."""
+        if not 0 <= rank < state.size:
+            return False
+        found = self.rules.explain_exit(state, rank, text, now)
+        if found is not True or not self.thresholds.sees_jobs:
+            return found
+        # The incident of a suspicion from before this attempt may be closed, and would restart
+        # nothing. So the exit is a fault of its own, which that incident takes in if it is open.
+        node = state.slots[rank][0]
+        return not any(
+            one.subject.node == node and one.response == "restart" and one.since < state.began_t
+            for one in self.suspicions.by_key.values()
+        )
+
+    def _note_outcome(
+        self, state: JobState, rank: int | None, code: int, reason: str, now: float
+    ) -> None:
+        """Note whether the job has failed, and how it has ended if this exit was its end."""
+        if state.outcome not in (None, "dead"):
+            return
+        if reason in PLANNED:
+            # `outrider run` says `cancelled` of every rank that it ends, also after a failure.
+            if (state.job.launcher and reason == "cancelled") or reason in FOR_A_RESTART:
+                state.outcome = "stopped" if state.failed_t is None else "dead"
+            else:
+                state.outcome = "cancelled"
+        elif state.phase == "end" and code == 0 and state.failed_t is None:
+            state.outcome = "finished"
+        else:
+            is_victim = code in VICTIM_CODES or (state.name, rank) in self._complained
+            # The peers of ranks that were asked to stop lose them, and end with errors.
+            follows_a_stop = is_victim and next(iter(state.exits.values()), (0,))[0] in TERMINATED
+            if code != 0 and code not in TERMINATED and not follows_a_stop:
+                state.failed_t = now if state.failed_t is None else state.failed_t
+            if state.outcome is not None or not state.has_no_ranks:
+                return
+            state.outcome = _outcome(state)
+        state.ended_t = now
+
+    def is_undecided(self, state: JobState) -> bool:
+        """Return whether the exit by which a job has failed still waits for its cause."""
+        if (waiting := self._waiting.get(state.name)) is None:
+            return state.name in self._open
+        return waiting[2] not in TERMINATED and waiting[1] == next(iter(state.exits), None)
+
+    def _start_failed(
+        self, state: JobState, rank: int | None, text: str | None, now: float
+    ) -> None:
+        """Handle a process that could not connect to the others, or open its port."""
+        self.suspicions.suspect(
+            "job.start_failed",
+            Subject(job=state.name),
+            now=now,
+            incarnation=str(state.attempt),
+            reason=f"the processes of {state.name} could not connect to each other at the start",
+            reason_code="start_failed",
+            lasts=LASTS_SECONDS,
+            details=VoteDetails(attempt=state.attempt),
+            evidence=(_evidence(now, state.name, rank, text or "could not connect"),),
+        )
+
+    def _first(self, state: JobState, rank: int, code: int, now: float) -> None:
+        """Suspect a rank that ended by itself."""
+        self._waiting.pop(state.name, None)
+        self._suspect_exit(
+            state,
+            rank,
+            code,
+            now,
+            "job.rank_exit",
+            f"rank {rank} ended with {_words(code)}",
+            "exit",
+            "restart",
+        )
+
+    def new_attempt(self, state: JobState, now: float) -> None:
+        """Forget what was reported of the attempt before."""
+        self._waiting.pop(state.name, None)
+        self._open.pop(state.name, None)
+        self._errors.forget(state.name)
+        for key in [key for key in self._complained if key[0] == state.name]:
+            del self._complained[key]
+
+    def advance(self, now: float) -> None:
+        """Report victims without a known cause, and exits on nodes with a port that is down."""
+        for key, due in list(self._unsure.items()):
+            if now >= due:
+                del self._unsure[key]
+                self.suspicions.make_sure(key)
+        for name, (rank, code, due) in sorted(self._open.items()):
+            if now >= due:
+                del self._open[name]
+                if (state := self.cluster.jobs.get(name)) is not None and not state.planned:
+                    self._first(state, rank, code, now)
+        for name, (when, rank, code, due) in sorted(self._waiting.items()):
+            state = self.cluster.jobs.get(name)
+            if now < due:
+                continue
+            if (
+                state is not None
+                and now < when + CAUSE_SECONDS
+                and self._silence.is_in_doubt(state)
+            ):
+                # A silent node of the job may turn out to be the cause.
+                self._waiting[name] = (when, rank, code, when + CAUSE_SECONDS)
+                continue
+            del self._waiting[name]
+            if state is not None and not state.planned and code not in TERMINATED:
+                blamed = self._silence.most_lost_peer(state, PEER_ERROR_SECONDS, now)
+                if blamed is not None:
+                    self._suspect_path(state, rank, code, blamed, now)
+                else:
+                    self._suspect_exit(
+                        state,
+                        rank,
+                        code,
+                        now,
+                        "job.rank_exit",
+                        f"rank {rank} ended with {_words(code)} after its collective failed; no "
+                        "other cause was found",
+                        "victim_without_cause",
+                        "restart",
+                    )
+
+    def next_due(self) -> float:
+        """Return when `advance` has something to do. It is called after almost every signal."""
+        if not (self._waiting or self._open or self._unsure):
+            return inf
+        return min(
+            [
+                *(one[-1] for one in self._waiting.values()),
+                *(one[-1] for one in self._open.values()),
+                *self._unsure.values(),
+            ],
+            default=inf,
+        )
+
+    def _planned(self, state: JobState, reason: str, now: float) -> None:
+        state.planned, state.ended = reason, True
+        self._waiting.pop(state.name, None)
+        self._open.pop(state.name, None)
+        self.suspicions.suspect(
+            "job.planned_stop",
+            Subject(job=state.name),
+            now=now,
+            incarnation=state.incarnation,
+            lasts=LASTS_SECONDS,
+            reason=f"{state.name} was stopped: {reason}",
+            reason_code="planned",
+            details=VoteDetails(attempt=state.attempt),
+            evidence=(_evidence(now, state.name, None, f"stopped: {reason}"),),
+        )
+
+    def _suspect_path(self, state: JobState, rank: int, code: int, node: str, now: float) -> None:
+        """Suspect the path to one node on which the ranks lost their peers."""
+        text = (
+            f"rank {rank} ended with {_words(code)}: most ranks that lost a peer lost it on "
+            f"{node}, which still sends heartbeats"
+        )
+        lost = confirmation(
+            now, "collective_error", Subject(node=node), f"the peers lost are on {node}"
+        )
+        self.suspicions.suspect(
+            "link.errors",
+            Subject(node=node, job=state.name),
+            now=now,
+            incarnation=state.incarnation,
+            reason=text,
+            culprit="nic",
+            reason_code="peers_lost",
+            response="restart",
+            lasts=LASTS_SECONDS,
+            details=VoteDetails(attempt=state.attempt),
+            evidence=(lost, _evidence(now, state.name, rank, text)),
+        )
+
+    def _suspect_exit(
+        self,
+        state: JobState,
+        rank: int,
+        code: int,
+        now: float,
+        fault: str,
+        text: str,
+        reason_code: str,
+        response: str,
+    ) -> None:
+        found = self._cause(state, rank, text, now) if fault == "job.rank_exit" else False
+        if found is True:
+            return
+        more: tuple[Evidence, ...] = ()
+        if isinstance(found, tuple):
+            fault, more = found[0], (found[1],)
+        node = state.slots[rank][0] if 0 <= rank < state.size else None
+        subject = Subject(job=state.name, rank=rank) | (Subject(node=node) if node else Subject())
+        is_unexplained = fault == "job.rank_exit"
+        error = self._errors.of(state, rank, or_of_peer=reason_code == "victim_without_cause")
+        culprit = repair = None
+        if is_unexplained and error is not None:
+            message = error.message
+            fault, more, reason_code = message.fault, (error.evidence,), message.name
+            text = f"rank {rank} ended with {_words(code)}. {reason_of(message, subject)}"
+            response = response if message.is_restarted else "page"
+            culprit, repair = message.culprit or FAULTS[fault].culprit, message.repair
+            if culprit in OF_A_MACHINE or culprit == "switch":
+                culprit, repair = "none", "investigate"
+        self.suspicions.suspect(
+            fault,
+            subject,
+            key_subject=Subject(job=state.name, rank=rank),
+            now=now,
+            incarnation=state.incarnation,
+            sure=not (is_unexplained and self._awaits_kernel(fault, state, rank, now)),
+            culprit=culprit,
+            repair=repair,
+            decisive=True,
+            reason=text,
+            reason_code=reason_code,
+            response=response,
+            lasts=LASTS_SECONDS,
+            details=VoteDetails(
+                attempt=state.attempt,
+                dead_ranks={state.name: sorted(state.exits)},
+                exit_code=code,
+            ),
+            evidence=(*more, _evidence(now, state.name, rank, text)),
+        )
+
+    def _awaits_kernel(self, fault: str, state: JobState, rank: int, now: float) -> bool:
+        """Return whether the kernel may yet report why a rank ended; if so, note until when."""
+        if not state.job.launcher:
+            return False
+        key = vote_key(fault, Subject(job=state.name, rank=rank), state.incarnation)
+        until = state.exits.get(rank, (0, now))[1] + self.policy.exit_wait_seconds
+        if key not in self.suspicions.by_key and now < until:  # a repeated report does not wait
+            self._unsure[key] = until
+        return key in self._unsure
+
+
+def _outcome(state: JobState) -> StopKind:
+    """Return how a job has ended whose last rank is gone."""
+    exits = state.exits.values()
+    if state.failed_t is None:
+        return "stopped" if any(code for code, _ in exits) else "finished"
+    late = [code for code, when in exits if when > state.failed_t + TEARDOWN_SECONDS]
+    return "stopped" if late and TERMINATED.issuperset(late) else "dead"
+
+
+def _evidence(now: float, job: str, rank: int | None, text: str) -> Evidence:
+    subject = Subject(job=job) if rank is None else Subject(job=job, rank=rank)
+    return confirmation(now, "process_exit", subject, text)
+
+
+def _words(code: int) -> str:
+    return f"signal {-code}" if code < 0 else f"code {code}"

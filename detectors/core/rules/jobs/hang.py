@@ -1,0 +1,478 @@
+"""Detect a job that makes no progress.
+
+Its phase, its own pace, and how far its ranks are in their collectives show it.
+
+Any counter that moves is progress. In training a job has a pace, so a stop is noticed after a few
+steps; that alone is a page and a copy of the state, for healthy steps reach 3.4 times the median. A
+restart needs the phase's own limit, or a second layer: collectives that time out, or records that
+show twice that a device has stopped. A host that the others wait for is named but is no second
+layer, for it may be writing a checkpoint. What was observed before the job's last progress does not
+count: the ranks have gone on since.
+"""
+
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
+from math import inf
+
+from detectors.core.collective_waits import timeout_record
+from detectors.core.engine_memory import EngineMemory
+from detectors.core.rank_positions import Behind, RankPositions
+from detectors.core.rules.base import Handler, Rule, RuleContext
+from detectors.core.rules.jobs.hang_culprits import STUCK_STATES, Culprits, OddGpu, is_loading
+from detectors.core.state import PACE_STEPS, JobState, observed_t
+from outrider.incidents import CopyRequest, Evidence, VoteDetails, confirmation, short_hash
+from outrider.signals import (
+    CollectiveErrorPayload,
+    CollectiveTimeoutPayload,
+    FlightRecordPayload,
+    KernelPayload,
+    Payload,
+    Signal,
+    StacksPayload,
+    Subject,
+)
+
+#: A hung job is judged again after this time: records and readings come late.
+AGAIN_SECONDS = 5.0
+#: While a node of the job is suspected its verdict is awaited, until this long after its limits.
+NODE_FIRST_MARGIN_SECONDS = 10.0
+#: Time-outs that are kept as evidence for one job.
+TIMEOUTS_MAX = 8
+#: The ranks are first asked where they are this long before a stall is reported, so that the report
+#: has two answers; but not before half of the time has passed.
+ASK_AHEAD_SECONDS = 12.0
+#: Times between further requests; the last one is repeated.
+ASK_AGAIN_SECONDS = (5.0, 25.0, 60.0, 120.0, 300.0)
+#: With more ranks than this, answers are judged together after `TOGETHER_SECONDS`, not one by one.
+AT_ONCE_RANKS, TOGETHER_SECONDS = 64, 1.0
+
+
+@dataclass(slots=True)
+class _Requests:
+    """How often the ranks of a job were asked where they are.
+
+    Attributes:
+        in_step: since it finished `step`; all witnesses name a request by this number.
+        in_stall: since it last moved, at `moved_t`.
+    """
+
+    step: int
+    moved_t: float
+    in_step: int = 0
+    in_stall: int = 0
+    next_t: float = 0.0
+
+
+class HangRule(Rule):
+    """Judge the progress of jobs for one witness.
+
+    Args:
+        node_suspected: (node, now) -> seconds for which a node has been suspected, or None.
+        odd_gpu: see `OddGpu`.
+        request: sends a request to the nodes of a job.
+    """
+
+    def __init__(
+        self,
+        context: RuleContext,
+        node_suspected: Callable[[str, float], float | None],
+        odd_gpu: OddGpu,
+        request: Callable[[CopyRequest], None],
+    ) -> None:
+        super().__init__(context)
+        self._node_suspected = node_suspected
+        self._odd_gpu = odd_gpu
+        self._request = request
+        #: Jobs that hang: name -> in words; and the fault they are suspected of.
+        self.suspected: dict[str, str] = {}
+        self._faults: dict[str, str] = {}
+        #: The odd GPU of a hung job: until the job moves, older readings hold.
+        self._odd: dict[str, tuple[Subject, str]] = {}
+        self._positions: dict[str, RankPositions] = {}
+        self._requests: dict[str, _Requests] = {}
+        #: Job -> time-outs of its collectives, each with the time when it was observed.
+        self._timeouts: dict[str, list[tuple[float, Evidence]]] = {}
+        #: Job -> rank -> state of its process, a key of `STUCK_STATES`.
+        self._stuck: dict[str, dict[int, str]] = {}
+        #: Job -> when it is judged next; one that is absent is judged with the next one.
+        self._judge_t: dict[str, float] = {}
+        self.wake_at(0.0)
+
+    # --- what comes in ---
+
+    def reads(self) -> Mapping[str, Handler]:
+        return {
+            "collective_timeout": self._timeout,
+            "collective_error": self._unreachable,
+            "flight_record": self._flight_record,
+            "stacks": self._stacks,
+            "kernel": self._process,
+            "process_exit": self._process_exit,
+        }
+
+    def job_advanced(self, state: JobState, now: float) -> None:
+        """Handle a new step; the first ones give the job its pace."""
+        self._progressed(state, now)
+        if state.steps_seen <= PACE_STEPS + 1:
+            self._wake(state)
+
+    def phase_reported(self, state: JobState, now: float) -> None:
+        """Handle a phase, which has its own limit."""
+        if state.moved_t == now:
+            self._progressed(state, now)
+        self._wake(state)
+
+    def job_described(self, state: JobState, now: float) -> None:
+        self._wake(state)
+
+    def recall(self, memory: EngineMemory, now: float) -> None:
+        self._judge_t.clear()
+        self.wake_at(0.0)
+
+    def node_returned(self, node: str, now: float) -> None:
+        """Restart the time-outs of jobs on a node that sends heartbeats again."""
+        for state in self.cluster.jobs_on(node):
+            if state.name not in self.suspected:
+                state.moved_t = max(state.moved_t, now)
+
+    def stall_cause_reported(self, now: float) -> None:
+        """Report the jobs that hang again: the signal may name their cause."""
+        if self.suspected:
+            self._report_stalls(sorted(self.suspected.items()), now)
+
+    def _progressed(self, state: JobState, now: float) -> None:
+        """Retract the suspicion of a job that makes progress again, and drop older evidence."""
+        name = state.name
+        if name in self.suspected:
+            self._release(state, now, f"it moves again (step {state.step})")
+        if name in self._timeouts:
+            known = self._timeouts.pop(name)
+            if newer := [one for one in known if one[0] >= state.progress_t]:
+                self._timeouts[name] = newer
+
+    def _process_exit(self, signal: Signal, payload: Payload, now: float) -> None:
+        """Retract the suspicion of a job whose last rank has ended: someone stopped it."""
+        state = self.cluster.jobs.get(signal.job or "")
+        if state is not None and state.has_no_ranks and state.name in self.suspected:
+            self._release(state, now, "all of its ranks have ended")
+
+    def new_attempt(self, state: JobState, now: float) -> None:
+        """Forget what the ranks of the attempt before reported."""
+        for table in (
+            self.suspected,
+            self._faults,
+            self._odd,
+            self._positions,
+            self._requests,
+            self._timeouts,
+            self._stuck,
+        ):
+            table.pop(state.name, None)
+        self._wake(state)
+
+    def _wake(self, state: JobState) -> None:
+        """Judge a job soon: a phase or a first pace may bring its deadline forward."""
+        self._judge_at(state, 0.0)
+
+    def _judge_at(self, state: JobState, when: float) -> None:
+        if when < self._judge_t.get(state.name, inf):
+            self._judge_t[state.name] = when
+            self.wake_at(when)
+
+    def _timeout(self, signal: Signal, payload: CollectiveTimeoutPayload, now: float) -> None:
+        """Handle a collective of a rank that timed out.
+
+        That is a second layer of evidence, and a record of how far the rank is.
+        """
+        state = self.cluster.jobs.get(signal.job or "")
+        observed = observed_t(signal, payload, now)
+        if state is None or self._is_outdated(state, observed):
+            return
+        if payload.by == "ras":
+            self._behind(state, signal, payload, bool(payload.waits), now)
+            return
+        if signal.rank is not None:
+            self._positions_of(state).add_timeout(
+                signal.rank, timeout_record(payload), observed, now
+            )
+        known = self._timeouts.setdefault(state.name, [])
+        if len(known) < TIMEOUTS_MAX:
+            what = payload.op or "a collective"
+            seconds = "?" if payload.elapsed_s is None else payload.elapsed_s
+            text = signal.text or f"rank {signal.rank}: {what} timed out after {seconds} s"
+            subject = Subject(job=state.name, rank=signal.rank)
+            known.append((observed, confirmation(now, "collective_timeout", subject, text)))
+        self._judge_soon(state, now)
+
+    def _unreachable(self, signal: Signal, payload: CollectiveErrorPayload, now: float) -> None:
+        state = self.cluster.jobs.get(signal.job or "")
+        if state is None or payload.ranks_of != "job":
+            return
+        if not self._is_outdated(state, observed_t(signal, payload, now)):
+            self._behind(state, signal, payload, False, now)
+
+    def _behind(
+        self,
+        state: JobState,
+        signal: Signal,
+        payload: CollectiveErrorPayload | CollectiveTimeoutPayload,
+        waits: bool,
+        now: float,
+    ) -> None:
+        """Handle a process that RAS names. The signal's own rank is never that of the job."""
+        rank = payload.peer_rank
+        if rank is None and (node := self.cluster.names.node_at(payload.peer)) is not None:
+            found = self.cluster.rank_on(node, payload.peer_gpu)
+            rank = found.rank if found.job == state.name else None
+        if rank is not None and not 0 <= rank < state.size:
+            rank = None
+        text = signal.text or "NCCL RAS: it has launched less than its peers"
+        behind = Behind(observed_t(signal, payload, now), rank, text, waits)
+        self._positions_of(state).add_behind((payload.peer, signal.process, rank), behind)
+        if state.name in self.suspected:
+            self._judge_at(state, now + TOGETHER_SECONDS)  # the answer may name more
+
+    def _stacks(self, signal: Signal, payload: StacksPayload, now: float) -> None:
+        """Handle the stacks of a node's ranks."""
+        state = self.cluster.jobs.get(signal.job or "")
+        observed = observed_t(signal, payload, now)
+        if state is None or self._is_outdated(state, observed):
+            return
+        ranks = state.node_ranks.get(signal.node or "", ())
+        self._positions_of(state).add_stacks(payload.places, ranks, observed)
+        if state.name in self.suspected:
+            self._judge_soon(state, now)
+
+    def _flight_record(self, signal: Signal, payload: FlightRecordPayload, now: float) -> None:
+        """Handle a record of how far a rank is in its collectives."""
+        state = self.cluster.jobs.get(signal.job or "")
+        observed = observed_t(signal, payload, now)
+        if state is None or signal.rank is None or self._is_outdated(state, observed):
+            return
+        self._positions_of(state).add_dump(signal.rank, payload.groups, observed, now)
+        if state.name in self.suspected:
+            self._judge_soon(state, now)
+
+    def _judge_soon(self, state: JobState, now: float) -> None:
+        if state.size <= AT_ONCE_RANKS:
+            self._judge_jobs([state], now)
+        else:
+            self._judge_at(state, now + TOGETHER_SECONDS)
+
+    def _process(self, signal: Signal, payload: KernelPayload, now: float) -> None:
+        """Note that a rank's process is stopped or blocked in the kernel, or runs again."""
+        if not (payload.event or "").startswith("process_"):
+            return
+        state = self.cluster.jobs.get(signal.job or "")
+        if state is None or signal.rank is None or not 0 <= signal.rank < state.size:
+            return
+        stuck = self._stuck.setdefault(state.name, {})
+        if payload.event in STUCK_STATES:
+            stuck[signal.rank] = payload.event
+        else:
+            stuck.pop(signal.rank, None)
+        if state.name in self.suspected:
+            self._judge_jobs([state], now)
+
+    def _is_outdated(self, state: JobState, observed: float) -> bool:
+        """Return whether the job has made progress since something was observed; count that."""
+        if observed >= state.progress_t:
+            return False
+        self.cluster.count("older than the job's progress")
+        return True
+
+    def _positions_of(self, state: JobState) -> RankPositions:
+        """Return what is known of a job's ranks since its last progress.
+
+        The rest is sorted out here and not at each step, which must not cost time for each rank.
+        """
+        positions = self._positions.get(state.name)
+        if positions is None:
+            positions = self._positions[state.name] = RankPositions()
+        positions.forget_before(state.progress_t)
+        return positions
+
+    # --- time ---
+
+    def advance(self, now: float) -> None:
+        """Judge the jobs whose time has come."""
+        jobs = self.cluster.jobs
+        later = self._judge_t = {job: t for job, t in self._judge_t.items() if t > now}
+        self.wake_at(min(later.values(), default=inf))
+        states = (jobs[name] for name in sorted(jobs.keys() - later.keys()))
+        self._judge_jobs(
+            [one for one in states if one.reported and not one.ended and one.outcome is None], now
+        )
+        self._due = max(self._due, now + 0.05)
+
+    # --- judgement ---
+
+    def limits(self, state: JobState) -> tuple[float | None, float]:
+        """Return the seconds without progress that a job's pace and phase allow.
+
+        None: the job has no pace.
+        """
+        phase = state.phase or ("train" if state.stepping else "init")
+        default = float(getattr(self.policy, f"{phase}_seconds", self.policy.init_seconds))
+        own = self.policy.jobs.get(state.name)
+        if own is not None and own.hang_seconds is not None and phase in ("train", "data"):
+            hard = own.hang_seconds
+        else:
+            hard = state.limit(phase, default)
+        if phase in ("idle", "end"):
+            return None, float("inf")
+        usual = state.steps.value
+        # While a few ranks load data and the others wait, the pace of training counts, whatever a
+        # load may take.
+        paced = phase == "train" or (phase == "data" and not is_loading(state))
+        if paced and usual is not None and len(state.steps) >= PACE_STEPS and state.steps_seen >= 1:
+            soft = max(self.policy.hang_steps * usual, self.policy.hang_seconds_min)
+            return min(soft, hard), hard
+        return None, hard
+
+    def is_hung(self, state: JobState, now: float) -> bool:
+        """Return whether a job has made no progress for longer than allowed.
+
+        Its pace, or else its phase, sets the limit.
+        """
+        soft, hard = self.limits(state)
+        return now >= state.moved_t + (soft if soft is not None else hard)
+
+    def _judge_jobs(self, states: list[JobState], now: float) -> None:
+        found = [(state.name, text) for state in states if (text := self._judge(state, now))]
+        self._report_stalls(found, now)
+
+    def _report_stalls(self, stalled: list[tuple[str, str]], now: float) -> None:
+        """Report stalled jobs (name, text) to the rules: they confirm suspicions of their parts."""
+        for job, text in stalled:
+            self.rules.job_stalled(job, now, text)
+            # Suspected parts first, so that the stall joins the incident of its cause.
+            self.suspicions.last(job)
+
+    def _judge(self, state: JobState, now: float) -> str | None:
+        """Judge a job; return the text of its stall if that is new."""
+        soft, hard = self.limits(state)
+        if soft is None and self._timeouts.get(state.name):
+            # Its own watchdog has reported a hang: no pace is needed.
+            soft = min(hard, self.policy.hang_seconds_min)
+        # Times are compared as sums, the very numbers that the deadline was set for.
+        soft_t, hard_t = state.moved_t + (hard if soft is None else soft), state.moved_t + hard
+        for when in (soft_t, hard_t):
+            if when > now:
+                self._judge_at(state, when)
+        if self.thresholds.is_ongoing:
+            self._ask_ranks(
+                state, max(soft_t - ASK_AHEAD_SECONDS, (state.moved_t + soft_t) / 2), now
+            )
+        if now < soft_t:
+            return None
+        if self._node_first(state, now):
+            # Also past the limit: a restart now would start the job on the silent node again.
+            self._judge_at(state, now + 1.0)
+            return None
+        phase = state.phase or ("train" if state.stepping else "init")
+        text = f"{state.name} has made no progress in {phase} for {now - state.moved_t:.0f} s"
+        if state.steps.value is not None:
+            text += f" (its usual step takes {state.steps.value:.2f} s)"
+        is_new = state.name not in self.suspected
+        self._suspect(state, phase, text, now >= hard_t, now)
+        self._judge_at(state, now + AGAIN_SECONDS)
+        return text if is_new else None
+
+    def _ask_ranks(self, state: JobState, first_t: float, now: float) -> None:
+        """From `first_t` on, ask the ranks of a job that stands where they are."""
+        if now < first_t:
+            self._judge_at(state, first_t)
+            return
+        asked = self._requests.get(state.name)
+        if asked is None or (asked.step, asked.moved_t) != (state.step, state.moved_t):
+            in_step = asked.in_step if asked is not None and asked.step == state.step else 0
+            asked = self._requests[state.name] = _Requests(state.step, state.moved_t, in_step)
+        if now >= asked.next_t:
+            if state.failed_t is not None or self._node_first(state, now):
+                return  # the cause is known
+            name = short_hash("stalled", state.name, state.incarnation, state.step, asked.in_step)
+            reason = f"no progress for {now - state.moved_t:.0f} s"
+            self._request(
+                CopyRequest(decision_id=name, job=state.name, reason=reason, stalled=True)
+            )
+            asked.next_t = now + ASK_AGAIN_SECONDS[min(asked.in_stall, len(ASK_AGAIN_SECONDS) - 1)]
+            asked.in_step += 1
+            asked.in_stall += 1
+        self._judge_at(state, asked.next_t)
+
+    def _node_first(self, state: JobState, now: float) -> bool:
+        """Return whether a silent node of the job is being judged.
+
+        For a while it may explain the hang.
+        """
+        ages = [
+            age for node in state.node_ranks if (age := self._node_suspected(node, now)) is not None
+        ]
+        longest = max(self.policy.hard_limit_seconds, self.policy.hung_after_seconds)
+        return bool(ages) and min(ages) < longest + NODE_FIRST_MARGIN_SECONDS
+
+    def _suspect(
+        self, state: JobState, phase: str, text: str, past_limit: bool, now: float
+    ) -> None:
+        positions = self._positions_of(state)
+        # While records still come in, half of them name the wrong rank: a restart waits these few
+        # seconds for the right one.
+        settled_t = positions.settled_t(state.size)
+        if now < settled_t:
+            self._judge_at(state, settled_t)
+        odd = self._odd_gpu(state.node_ranks, state.progress_t, now) or self._odd.get(state.name)
+        if odd is not None and odd[0].job == state.name:
+            self._odd[state.name] = odd
+        stuck = self._stuck.get(state.name, {})
+        culprits = Culprits(self.cluster, state, positions, stuck, self._odd.get(state.name), now)
+        charge = culprits.charge(phase, text, has_records=now >= settled_t)
+        timeouts = [piece for _, piece in self._timeouts.get(state.name, ())]
+        since = f"no progress since step {state.step}"
+        pieces = (confirmation(now, "step", Subject(job=state.name), since), *timeouts)
+        if not past_limit and self.thresholds.is_ongoing:
+            charge.text += f"; the limit for a restart is {self.limits(state)[1]:.0f} s"
+        # A rank that waits for data has its phase's own limit.
+        second_layer = (
+            charge.fault != "job.dataloader_stall"
+            and (bool(timeouts) or charge.is_certain)
+            and now >= settled_t
+        )
+        before = self._faults.get(state.name)
+        if before is not None and before != charge.fault:
+            self.suspicions.retract_subject(
+                before, Subject(job=state.name), now, f"it is {charge.fault}", state.incarnation
+            )
+        stopped = sorted(rank for rank in stuck if stuck[rank] == "process_stopped")
+        self._faults[state.name] = charge.fault
+        self.suspected[state.name] = charge.text
+        self.suspicions.suspect(
+            charge.fault,
+            charge.subject,
+            key_subject=Subject(job=state.name),
+            now=now,
+            incarnation=state.incarnation,
+            evidence=(*pieces, *charge.pieces),
+            response="restart" if past_limit or second_layer else "page",
+            decisive=past_limit or not second_layer,
+            reason=charge.text,
+            reason_code=f"{charge.code}_{'limit' if past_limit else 'pace'}",
+            culprit=charge.culprit,
+            details=VoteDetails(
+                attempt=state.attempt,
+                step=state.step,
+                dead_ranks={state.name: stopped} if stopped else None,
+            ),
+        )
+
+    def _release(self, state: JobState, now: float, reason: str) -> None:
+        """Retract the suspicion of a job."""
+        self.suspected.pop(state.name)
+        fault = self._faults.pop(state.name)
+        self._odd.pop(state.name, None)
+        self._timeouts.pop(state.name, None)
+        self._positions.pop(state.name, None)
+        self.suspicions.retract_subject(
+            fault, Subject(job=state.name), now, reason, state.incarnation
+        )
+        self._wake(state)

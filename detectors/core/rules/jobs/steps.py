@@ -1,0 +1,97 @@
+"""All that is judged by the steps of a job: pace, loss, and how it goes on after a restart.
+
+A log of steps needs no other rules, so `outrider inspect` uses these without an engine.
+"""
+
+from collections.abc import Mapping
+
+from msgspec import UNSET
+
+from detectors.core.engine_memory import EngineMemory
+from detectors.core.rules.base import Handler, Rule, RuleContext
+from detectors.core.rules.jobs.loss import LossRule
+from detectors.core.rules.jobs.resume import ResumeRule
+from detectors.core.rules.jobs.stragglers import StragglerRule
+from detectors.core.state import JobState
+from outrider.signals import Payload, Signal, SnapshotPayload, StepPayload
+
+
+class StepRules(Rule):
+    """The rules about steps, for one witness."""
+
+    def __init__(self, context: RuleContext) -> None:
+        super().__init__(context)
+        self.pace = StragglerRule(context)
+        self.loss = LossRule(context)
+        self.resume = ResumeRule(context)
+
+    def reads(self) -> Mapping[str, Handler]:
+        return {"snapshot": self.snapshot, "process_exit": self._process_exit}
+
+    def step_reported(
+        self, state: JobState, signal: Signal, payload: StepPayload, now: float
+    ) -> None:
+        """Judge a finished step that `ClusterState.step` has applied."""
+        if state.newest and state.steps_seen == 1:
+            self._retract_earlier_attempts(state, now)
+            if state.started_over:
+                self.pace.start_over(state)
+                self.loss.start_over(state, now)
+        slow = self.pace.step(state, signal, payload, now)
+        if (
+            payload.loss is not UNSET
+            or payload.grad_norm is not UNSET
+            or payload.lr is not UNSET
+            or payload.unchanged is not None
+            or self.loss.knows(state.name)
+        ):
+            self.loss.step(state, signal, payload, now)
+            self.resume.step(state, signal, payload, now)
+        for node, gpu, text in slow:
+            self.rules.rank_is_slow(node, gpu, text, now)
+
+    def snapshot(self, signal: Signal, payload: SnapshotPayload, now: float) -> None:
+        """Judge a snapshot that began, was committed, failed, or was restored."""
+        if payload.state == "failed" and payload.reason == "not_finite":
+            state = self.cluster.job_of(signal, payload, now)
+            if state is not None:
+                self.loss.state_not_finite(state, signal, now)
+            return
+        if payload.state == "new_run":  # its steps from 0 are not a rollback
+            self.resume.finished(signal.job or "")
+            return
+        self.resume.snapshot(signal, payload, now)
+
+    def _process_exit(self, signal: Signal, payload: Payload, now: float) -> None:
+        state = self.cluster.jobs.get(signal.job or "")
+        if state is not None and state.ended and not state.planned:
+            self.resume.finished(state.name)
+
+    def remember(self, memory: EngineMemory) -> None:
+        self.loss.remember(memory)
+        self.pace.remember(memory)
+
+    def recall(self, memory: EngineMemory, now: float) -> None:
+        self.loss.recall(memory)
+        self.pace.recall(memory)
+
+    def job_submitted_again(self, state: JobState, now: float) -> None:
+        self._retract_earlier_attempts(state, now)
+
+    def _retract_earlier_attempts(self, state: JobState, now: float) -> None:
+        """Retract suspicions of earlier attempts.
+
+        At the first step of a new one, and when the job was submitted again.
+        """
+        for key, old in list(self.suspicions.by_key.items()):
+            attempt = old.details.attempt
+            if old.details.awaits_verdict:
+                continue  # `ReplayRule` retracts it
+            if (
+                attempt is not None
+                and old.subject.job == state.name
+                and state.has_replaced(old.incarnation, attempt)
+            ):
+                self.suspicions.retract(
+                    key, now, f"{state.name} runs again, in attempt {state.attempt}"
+                )

@@ -1,0 +1,1 @@
+"""Rules about network ports, and the switches that they share."""

@@ -1,0 +1,18 @@
+"""The ledger that the witnesses share: one interface, and implementations on SQLite and etcd."""
+
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from detectors.ledger.protocol import Ledger
+    from outrider.config.ledger import LedgerSection
+
+
+def make_ledger(section: "LedgerSection") -> "Ledger":
+    """Return the ledger that the configuration names; `open` it before use."""
+    if section.backend == "etcd":
+        from detectors.ledger.etcd import EtcdLedger
+
+        return EtcdLedger(section)
+    from detectors.ledger.sqlite import SqliteLedger
+
+    return SqliteLedger(section)

@@ -1,0 +1,465 @@
+"""Commands that run witnesses, and those by which operators talk to them.
+
+Run: `witness`, `up`, `doctor`, `enroll`, `journal`. Ask: `status`, `incidents`, `audit`. Decide:
+`ack`, `approve`, `false-alarm`, `maintenance`, `pause`, `resume`, `release`, `restart`.
+"""
+
+import contextlib
+import json
+import tempfile
+import time
+from collections.abc import Mapping
+from datetime import datetime
+from pathlib import Path
+from typing import Any
+
+import click
+
+from outrider.cli.options import (
+    DEFAULT_CONFIG,
+    config_option,
+    read_period,
+    require_config,
+    user_name,
+)
+from outrider.config.site import read_config
+from outrider.errors import OutriderError
+
+#: HTTP status: the command is valid but has no effect now.
+CONFLICT = 409
+
+json_option = click.option("--json", "as_json", is_flag=True, help="Print JSON for programs.")
+reason_option = click.option("--reason", default="", help="Why; it is kept in the audit.")
+since_option = click.option(
+    "--since", metavar="TIME", help="From so long ago, such as 12h, or from a date."
+)
+until_option = click.option("--until", metavar="TIME", help="Up to this time.")
+limit_option = click.option(
+    "--limit",
+    type=click.IntRange(1, 10_000),
+    default=50,
+    show_default=True,
+    help="Longest list.",
+)
+
+
+# --- running witnesses ---
+
+
+@click.command()
+@config_option
+@click.option("--name", required=True, help="Name of the witness in the configuration.")
+def witness(config: Path | None, name: str) -> None:
+    """Run one witness until it is interrupted."""
+    from detectors.witness.logs import set_up_logs
+    from detectors.witness.service import run_witness
+
+    settings = read_config(require_config(config))
+    set_up_logs()
+    run_witness(settings, name)
+
+
+@click.command()
+@config_option
+@click.option("--demo", is_flag=True, help="Watch an emulated fleet of 200 nodes; nothing is kept.")
+@click.option(
+    "--mode",
+    type=click.Choice(["observe", "advise", "act"]),
+    default="observe",
+    show_default=True,
+    help="Mode of the configuration that is written if there is none.",
+)
+@click.option("--private", is_flag=True, hidden=True)  # for `outrider run --watch`
+def up(config: Path | None, demo: bool, mode: str, private: bool) -> int:
+    """Run the configured witnesses, the ledger and all installed services on this machine.
+
+    Without a configuration it writes one first: one machine, three witnesses.
+    """
+    from detectors.operators import up as services
+
+    if demo:
+        with tempfile.TemporaryDirectory(prefix="outrider-demo-") as folder:
+            config_of_demo = services.prepare_demo(Path(folder))
+            click.echo(f"in another terminal: outrider status --config {config_of_demo.path}")
+            return services.up(config_of_demo, (services.DEMO,), Path(folder) / "services.log")
+    if config is None:
+        config = Path(DEFAULT_CONFIG)
+        services.write_starter(config, mode, private=private)
+        click.echo(f"wrote {config}: this machine alone, in mode {mode}")
+    return services.up(read_config(config))
+
+
+@click.command()
+@config_option
+@click.option(
+    "--node", help="This node's name in [fleet]; without it only the configuration is checked."
+)
+@click.option("--json", "as_json", is_flag=True, help="One JSON object a line.")
+@click.option("--burn-in", is_flag=True, help="Also put load on the node and watch it for faults.")
+@click.option(
+    "--load",
+    default="dcgmi diag -r 2",
+    show_default=True,
+    help="With --burn-in: the command that makes the load; it must exit with 0.",
+)
+@click.option(
+    "--seconds",
+    type=click.FloatRange(0, 86_400),
+    default=120,
+    show_default=True,
+    help="With --burn-in: the load is repeated for at least so long.",
+)
+def doctor(
+    config: Path | None, node: str | None, as_json: bool, burn_in: bool, load: str, seconds: float
+) -> int:
+    """Check this node and its configuration before it joins a job. Exit 1 if a check fails."""
+    from dataclasses import asdict
+
+    from detectors.operators.doctor import run_burn_in, run_checks
+
+    colours = {"ok": "green", "warn": "yellow", "fail": "red", "unknown": "magenta"}
+    failed = False
+    settings = read_config(require_config(config))
+    for result in (
+        run_burn_in(settings, node, load, seconds) if burn_in else run_checks(settings, node)
+    ):
+        failed = failed or result.state == "fail"
+        if as_json:
+            click.echo(json.dumps(asdict(result)))
+        else:
+            state = click.style(f"{result.state:<7}", fg=colours[result.state])
+            click.echo(f"{state} {result.check:<14} {result.text}")
+    return int(failed)
+
+
+@click.command()
+@click.argument("nodes", nargs=-1, required=True)
+@config_option
+@click.option("--out", type=click.Path(dir_okay=False), help="Write there, with mode 0600.")
+@click.option("--revoke", is_flag=True, help="Refuse all credentials that NODES have until now.")
+@reason_option
+def enroll(
+    nodes: tuple[str, ...], config: Path | None, out: str | None, revoke: bool, reason: str
+) -> None:
+    """Issue credentials of NODES, one line each, for [security] node_credential_file.
+
+    Needs node_key_file, so run it where a witness runs. Earlier credentials stay valid until they
+    are revoked.
+    """
+    if revoke:
+        for node in nodes:
+            text = f"revoked: the credentials that {node} has until now"
+            _send(config, "revoke", {"node": node}, reason, text)
+        return
+    from outrider.config.fleet import FleetSection
+    from outrider.config.security import SecuritySection, credential_lines, replace_secret
+    from outrider.errors import InputError
+
+    settings = read_config(require_config(config))
+    known = {node.node for node in settings.get(FleetSection).nodes}
+    if unknown := [node for node in nodes if node not in known]:
+        raise InputError(f"has no node {unknown[0]!r}", file=str(settings.path), key="fleet.nodes")
+    security = settings.get(SecuritySection)
+    lines = credential_lines([security.issue(node) for node in nodes])
+    if out is None:
+        click.echo(lines, nl=False)
+    else:
+        replace_secret(Path(out), lines)
+
+
+_TIME = click.DateTime(
+    [f"%Y-%m-%dT%H:%M{rest}{zone}" for rest in ("", ":%S", ":%S.%f") for zone in ("", "%z")]
+)
+
+
+@click.command()
+@config_option
+@click.option("--out", type=click.Path(dir_okay=False), help="Write there, not to standard output.")
+@click.option(
+    "--since", type=_TIME, metavar="TIME", help="From this time, such as 2026-03-01T02:30."
+)
+@click.option("--until", type=_TIME, metavar="TIME", help="Up to this time.")
+def journal(
+    config: Path | None,
+    out: str | None,
+    since: datetime | None = None,
+    until: datetime | None = None,
+) -> None:
+    """Merge the witnesses' journals on this machine into one trace for `outrider replay`.
+
+    Times are local unless they end with a zone, such as `Z`. The trace has whole files, so up to
+    five minutes more at each end. Of an expired time, `--since` gives what led to incidents.
+    """
+    from detectors.witness.local_state.journal_files import merge
+    from outrider.config.witness import WitnessSection
+    from outrider.errors import InputError
+
+    section = read_config(require_config(config)).get(WitnessSection)
+    lines = merge(
+        Path(section.state_dir),
+        tuple(member.name for member in section.members),
+        since.timestamp() if since else None,
+        until.timestamp() if until else float("inf"),
+    )
+    first = next(lines)
+    try:
+        if out not in (None, "-"):
+            Path(str(out)).touch(0o600)
+        with click.open_file(out or "-", "wb") as stream:
+            stream.write(first)
+            stream.writelines(lines)
+    except BrokenPipeError:  # `| head`: the command line's shell handles it
+        raise
+    except OSError as error:
+        raise InputError(f"cannot be written: {error.strerror}", file=out) from None
+    if out:
+        click.echo(f"outrider: wrote {out}", err=True)
+
+
+# --- questions ---
+
+
+@click.command()
+@config_option
+@json_option
+@click.option(
+    "--wait",
+    type=click.FloatRange(0, 3600),
+    default=0,
+    metavar="SECONDS",
+    help="After a start: wait so long for a leader, all witnesses and the deliverer.",
+)
+def status(config: Path | None, as_json: bool, wait: float) -> int:
+    """Show witnesses, jobs, open incidents and warnings. Exit 1 if one needs attention.
+
+    That is a confirmed incident whose response is page, drain or restart.
+    """
+    from detectors.ledger.views import StatusView, read_view
+
+    end = time.monotonic() + wait
+    while time.monotonic() < end:
+        with contextlib.suppress(OutriderError):
+            seen = read_view(StatusView, _client(config).get("/v1/status"))
+            if seen.leader and seen.deliverer and all(one.up for one in seen.witnesses.values()):
+                break
+        time.sleep(0.5)
+    found = _client(config).get("/v1/status")
+    shown = read_view(StatusView, found)
+    if as_json:
+        click.echo(json.dumps(found))
+    else:
+        from detectors.operators.terminal_output import print_status
+
+        print_status(shown)
+    return int(any(incident.needs_attention for incident in shown.open))
+
+
+@click.command()
+@click.argument("incident", required=False)
+@config_option
+@json_option
+@click.option("--state", help="Only incidents in this state.")
+@limit_option
+@since_option
+@until_option
+def incidents(
+    incident: str | None,
+    config: Path | None,
+    as_json: bool,
+    state: str | None,
+    limit: int,
+    since: str | None = None,
+    until: str | None = None,
+) -> int:
+    """List incidents, newest first; with the beginning of an INCIDENT's id, its history.
+
+    With `--since` or `--until`, those that were open at some time in the period.
+    """
+    begin, end = read_period(since, until)
+    client = _client(config)
+    if incident:
+        found = [client.get(f"/v1/incidents/{incident}")]
+    else:
+        found = client.get("/v1/incidents", state=state, limit=limit, since=begin, until=end)
+        _note_limit(len(found), limit, since or until)
+    if as_json:
+        for one in found:
+            click.echo(json.dumps(one))
+        return 0
+    from detectors.ledger.views import IncidentView, read_views
+    from detectors.operators.terminal_output import print_incident, print_incidents
+
+    shown = read_views(IncidentView, found)
+    if incident:
+        print_incident(shown[0])
+    else:
+        print_incidents(shown)
+    return 0
+
+
+@click.command()
+@config_option
+@json_option
+@click.option("--incident", help="Only entries of this incident (the beginning of its id).")
+@limit_option
+@since_option
+@until_option
+def audit(
+    config: Path | None,
+    as_json: bool,
+    incident: str | None,
+    limit: int,
+    since: str | None = None,
+    until: str | None = None,
+) -> int:
+    """Show what was done, refused, approved and delivered, by whom and why; newest first."""
+    begin, end = read_period(since, until)
+    entries = _client(config).get(
+        "/v1/audit", incident=incident, limit=limit, since=begin, until=end
+    )
+    _note_limit(len(entries), limit, since or until)
+    if as_json:
+        for entry in entries:
+            click.echo(json.dumps(entry))
+    else:
+        from detectors.ledger.views import AuditView, read_views
+        from detectors.operators.terminal_output import print_audit
+
+        print_audit(read_views(AuditView, entries))
+    return 0
+
+
+def _note_limit(count: int, limit: int, period: str | None) -> None:
+    if period and count == limit:
+        click.echo(f"outrider: only the newest {limit} of the period: raise --limit", err=True)
+
+
+# --- decisions ---
+
+
+@click.command()
+@click.argument("incident")
+@config_option
+@reason_option
+def ack(incident: str, config: Path | None, reason: str) -> None:
+    """Acknowledge INCIDENT: it is being worked on."""
+    _send(config, "ack", {"incident": incident}, reason, "acknowledged: incident {target}")
+
+
+@click.command()
+@click.argument("incident")
+@config_option
+@reason_option
+def approve(incident: str, config: Path | None, reason: str) -> int:
+    """Approve the actions of INCIDENT that wait for it.
+
+    Exit 1 if that has no effect: in mode observe, or after the time to approve.
+    """
+    from detectors.witness.api.client import RefusedError
+
+    try:
+        _send(
+            config,
+            "approve",
+            {"incident": incident},
+            reason,
+            "approved: incident {target}; what the mode allows is done now",
+        )
+    except RefusedError as error:
+        if error.status != CONFLICT:
+            raise
+        click.echo(f"outrider: {error}", err=True)
+        return 1
+    return 0
+
+
+@click.command("false-alarm")
+@click.argument("incident")
+@config_option
+@reason_option
+def false_alarm(incident: str, config: Path | None, reason: str) -> None:
+    """Close INCIDENT as a false alarm and count it as one."""
+    text = "closed as a false alarm: incident {target}"
+    _send(config, "false_alarm", {"incident": incident}, reason, text)
+
+
+@click.command()
+@click.argument("node")
+@config_option
+@reason_option
+def release(node: str, config: Path | None, reason: str) -> None:
+    """Return NODE to service after its repair: ends quarantine, claim and stop order."""
+    _send(config, "release", {"node": node}, reason, "released: node {target}")
+
+
+@click.command()
+@click.argument("job")
+@config_option
+@reason_option
+def restart(job: str, config: Path | None, reason: str) -> None:
+    """Snapshot JOB and start it again, without nodes that are faulty. No limit refuses it.
+
+    Waits until the job's launchers or its scheduler have taken the order, and fails if they do not.
+    """
+    from detectors.operators.restart_request import request_restart
+
+    click.echo(request_restart(_client(config), job, user_name(), reason))
+
+
+@click.command()
+@click.argument("name")
+@config_option
+@reason_option
+@click.option("--job", "is_job", is_flag=True, help="NAME is a job, not a node.")
+@click.option("--off", is_flag=True, help="End the window now.")
+@click.option(
+    "--minutes",
+    type=click.FloatRange(0.1, 1440),
+    default=60,
+    show_default=True,
+    help="Length of the window.",
+)
+def maintenance(
+    name: str, config: Path | None, reason: str, is_job: bool, off: bool, minutes: float
+) -> None:
+    """Start or end a maintenance window of a node or job: its faults are recorded only."""
+    what = "job" if is_job else "node"
+    body = {what: name, "on": not off, "seconds": minutes * 60}
+    text = f"maintenance of {what} {name} " + ("is over" if off else f"for {minutes:g} minutes")
+    _send(config, "maintenance", body, reason, text)
+
+
+@click.command()
+@config_option
+@reason_option
+def pause(config: Path | None, reason: str) -> None:
+    """Stop all actions until `outrider resume`; faults are still found and recorded."""
+    text = "paused: no action anywhere until `outrider resume`"
+    _send(config, "pause", {"on": True}, reason, text)
+
+
+@click.command()
+@config_option
+@reason_option
+@click.option("--reset-brake", is_flag=True, help="Also release the mass-failure brake.")
+def resume(config: Path | None, reason: str, reset_brake: bool) -> None:
+    """Allow actions again."""
+    text = "resumed: what the mode allows is done again"
+    _send(config, "pause", {"on": False}, reason, text)
+    if reset_brake:
+        _send(config, "reset_brake", {}, reason, "the mass-failure brake is released")
+
+
+def _client(config: Path | None) -> Any:
+    from detectors.witness.api.client import Client
+
+    return Client(read_config(config))
+
+
+def _send(
+    config: Path | None, kind: str, body: Mapping[str, object], reason: str, text: str
+) -> None:
+    """Send a command and print `text`; `{target}` in it is the whole name of the target."""
+    body = {**body, "who": user_name(), "reason": reason}
+    answer = _client(config).post(f"/v1/{kind}", body)
+    click.echo(text.replace("{target}", str(answer.get("target", ""))))

@@ -1,0 +1,630 @@
+"""Checks of `outrider doctor`: whether this node, with this configuration, can join a job.
+
+A check changes nothing, except for a file of its own that it deletes again. It yields results with
+the state `ok`, `warn`, `fail` or `unknown`; what is unknown is never shown as healthy.
+"""
+
+import asyncio
+import contextlib
+import http.client
+import os
+import secrets
+import shlex
+import socket
+import ssl
+import stat
+import sys
+import time
+import urllib.error
+import urllib.request
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass
+from datetime import UTC, datetime
+from pathlib import Path
+from typing import Any, Final, Literal
+
+from detectors.witness.api.client import open_directly, refusal_reason
+from outrider import timeout_order
+from outrider.cli.plurals import counted
+from outrider.config.agent import AgentSection
+from outrider.config.alerts import AlertsConfig
+from outrider.config.fleet import FleetSection
+from outrider.config.security import SecuritySection
+from outrider.config.site import Config, SiteSection, site_timeouts
+from outrider.config.snapshots import SnapshotsSection
+from outrider.config.witness import Member, WitnessSection
+from outrider.errors import InputError
+from outrider.fleet import Node
+from outrider.protocol.wire import NODE_HEADER, NONCE_BYTES, probe_answer, probe_question
+from outrider.system.safe_paths import check_folder
+from outrider.system.site_commands import scontrol
+from outrider.system.tls import Validity, accepts_host, server_context, validity_of
+
+#: Webhook type that only a target can carry out, except for jobs that `outrider run` started.
+RESTART: Final = "job.restart.requested"
+#: Slower answers of a witness make its votes late, seconds.
+WITNESS_SECONDS_MAX: Final = 0.5
+#: Later wake-ups mean that the machine is too busy for one heartbeat a second, seconds.
+LAG_SECONDS_MAX: Final = 0.1
+#: Receive buffer that a witness needs for each node, bytes.
+RECEIVE_BYTES_A_NODE: Final = 1024
+#: Timeout of a TLS handshake, seconds; it takes milliseconds.
+HANDSHAKE_SECONDS: Final = 3.0
+#: Free space that a snapshot folder needs: less is too little for any real model.
+FREE_BYTES_MIN: Final = 1 << 30
+#: Types of file systems that are in memory.
+MEMORY_FILE_SYSTEMS: Final = frozenset({"tmpfs", "ramfs", "hugetlbfs"})
+
+CheckState = Literal["ok", "warn", "fail", "unknown"]
+
+
+@dataclass(frozen=True, slots=True)
+class CheckResult:
+    """Result of one check."""
+
+    check: str
+    state: CheckState
+    text: str
+
+
+@dataclass(frozen=True, slots=True)
+class CheckedNode:
+    """What is checked: the configuration, and this node's entry in it.
+
+    Attributes:
+        name: as given on the command line; None: only the configuration is checked.
+        node: None if the configuration has no such node.
+    """
+
+    config: Config
+    node: Node | None
+    name: str | None
+
+
+def run_checks(config: Config, name: str | None) -> Iterator[CheckResult]:
+    """Run every check; the first failure often explains the later ones."""
+    node = next((node for node in config.get(FleetSection).nodes if node.node == name), None)
+    checked = CheckedNode(config, node, name)
+    for check in (
+        check_mode,
+        check_targets,
+        check_pages,
+        check_timeouts,
+        check_node,
+        check_secrets,
+        check_identity,
+        check_witnesses,
+        check_connections,
+        check_certificates,
+        check_memory_folder,
+        check_snapshot_folder,
+        check_ports,
+        check_gpus,
+        check_lag,
+        check_receive_buffer,
+    ):
+        yield from check(checked)
+
+
+def run_burn_in(
+    config: Config, name: str | None, load: str, seconds: float
+) -> Iterator[CheckResult]:
+    """Run every check, then watch the node under load. `name` None: the host's name.
+
+    Raises:
+        InputError: `load` is not a command.
+    """
+    from detectors.inspect.burn_in import BurnIn
+
+    try:
+        program, *arguments = shlex.split(load)
+    except ValueError:
+        raise InputError("is not a command", key="--load") from None
+    name = name or socket.gethostname()
+    yield from run_checks(config, name)
+
+    def progress(passed: float) -> None:
+        if sys.stderr.isatty():
+            print(f"burn-in: {passed:.0f} s of at least {seconds:g} s", file=sys.stderr)
+
+    gpus = sum(node.gpus for node in config.get(FleetSection).nodes if node.node == name)
+    burn_in = BurnIn(Path(str(config.path)), name, gpus)
+    failures = asyncio.run(burn_in.run([program, *arguments], seconds, progress))
+    yield from (CheckResult("burn-in", "fail", text) for text in failures)
+    if not failures:
+        yield CheckResult("burn-in", "ok", f"no fault under `{load}`")
+
+
+# --- the configuration ---
+
+
+def check_mode(checked: CheckedNode) -> Iterator[CheckResult]:
+    """Report what Outrider may do by itself."""
+    mode = checked.config.get(SiteSection).mode
+    meaning = {
+        "observe": "actions are only recorded",
+        "advise": "actions need an operator's approval",
+        "act": "actions are carried out within the policy's limits",
+    }
+    yield CheckResult("mode", "ok", f"{mode}: {meaning[mode]}")
+
+
+def check_targets(checked: CheckedNode) -> Iterator[CheckResult]:
+    """Check that restarts are delivered to something, unless the mode is `observe`."""
+    mode = checked.config.get(SiteSection).mode
+    if mode == "observe":
+        return
+    alerts = checked.config.get(AlertsConfig)
+    targets: tuple[Any, ...] = (
+        *alerts.targets,
+        *alerts.slurm,
+        *alerts.kubernetes,
+        *alerts.hosts,
+        *alerts.commands,
+        *alerts.extensions,
+    )
+    names = [target.name for target in targets if not target.types or RESTART in target.types]
+    if names:
+        yield CheckResult("targets", "ok", f"jobs are restarted by {', '.join(names)}")
+    else:
+        text = (
+            f"mode {mode}, but no target in [alerts] takes {RESTART}: "
+            "only jobs that `outrider run` started are restarted"
+        )
+        yield CheckResult("targets", "warn", text)
+
+
+def check_pages(checked: CheckedNode) -> Iterator[CheckResult]:
+    """Check that confirmed incidents are sent somewhere, unless the mode is `observe`."""
+    mode = checked.config.get(SiteSection).mode
+    if mode == "observe":
+        return
+    alerts = checked.config.get(AlertsConfig)
+    names = [
+        target.name
+        for group in (alerts.alertmanagers, alerts.notify, alerts.targets, alerts.commands)
+        for target in group
+        if not target.types or "incident.confirmed" in target.types
+    ]
+    if names:
+        yield CheckResult("pages", "ok", f"incidents are sent to {', '.join(names)}")
+    else:
+        text = (
+            f"mode {mode}, but no one is notified of incidents: "
+            "add [[alerts.alertmanagers]] or [[alerts.notify]]"
+        )
+        yield CheckResult("pages", "warn", text)
+
+
+def check_timeouts(checked: CheckedNode) -> Iterator[CheckResult]:
+    """Check the order of the time-outs of the site, of Slurm, and of NCCL in this environment."""
+    site = site_timeouts(checked.config)
+    slurm = scontrol("show", "config") if checked.config.get(AlertsConfig).slurm else ""
+    warnings = [
+        *timeout_order.site_warnings(site),
+        *timeout_order.environment_warnings(site, os.environ),
+        *timeout_order.slurm_warnings(site, slurm),
+    ]
+    if site.acts:
+        warnings += timeout_order.collective_warnings(site, "nccl", timeout_order.NCCL_SECONDS)
+    yield from (CheckResult("time-outs", "warn", text) for text in warnings)
+    if not warnings:
+        text = (
+            f"a silent node is lost after {site.lost_seconds:g} s, a job hangs after "
+            f"{site.hang_seconds:g} s; no known time-out fires before"
+        )
+        yield CheckResult("time-outs", "ok", text)
+
+
+def check_node(checked: CheckedNode) -> Iterator[CheckResult]:
+    """Check that the node is configured, with an address of this machine."""
+    name = checked.name
+    if name is None:
+        text = "no --node given: only the configuration is checked"
+        yield CheckResult("node", "unknown", text)
+        return
+    if checked.node is None:
+        nodes = checked.config.get(FleetSection).nodes
+        known = ", ".join(node.node for node in nodes[:5]) or "none"
+        text = f"{name} is not in [fleet] (known: {known} ..): its heartbeats are ignored"
+        yield CheckResult("node", "fail", text)
+        return
+    address = checked.node.address
+    if not address:
+        text = f"{name} has no address in [fleet]: it cannot be probed"
+        yield CheckResult("node", "fail", text)
+    elif (reason := _bind_error(address)) is not None:
+        text = f"{name}: {address} is not an address of this machine ({reason})"
+        yield CheckResult("node", "fail", text)
+    else:
+        yield CheckResult("node", "ok", f"{name} at {address}")
+
+
+def check_secrets(checked: CheckedNode) -> Iterator[CheckResult]:
+    """Check the secrets of a node, and those of witnesses and operators that are here."""
+    security = checked.config.get(SecuritySection)
+    files: list[tuple[str, Callable[[], object]]] = []
+    if security.node_credential_file:
+        if checked.name is not None:
+            node = checked.name
+            files.append(("node's credential", lambda: security.agent_credential(node)))
+    elif security.node_key_file and not (security.agent_token_file or security.heartbeat_key_file):
+        if checked.name is not None:
+            text = f"{checked.name} needs [security] node_credential_file: see `outrider enroll`"
+            yield CheckResult("secrets", "fail", text)
+    else:
+        files += [
+            ("heartbeat key", security.heartbeat_keys),
+            ("agents' token", security.agent_tokens),
+        ]
+    for what, path, read_all in (
+        ("key of the nodes' credentials", security.node_key_file, security.node_keys),
+        ("operators' token", security.operator_token_file, security.operator_tokens),
+        ("viewers' token", security.viewer_token_file, security.viewer_tokens),
+    ):
+        if path and Path(path).exists():
+            files.append((what, read_all))
+    for what, read in files:
+        try:
+            read()
+        except InputError as error:
+            yield CheckResult("secrets", "fail", f"{what}: {error}")
+        else:
+            yield CheckResult("secrets", "ok", f"{what} exists and only its owner can read it")
+
+
+def check_identity(checked: CheckedNode) -> Iterator[CheckResult]:
+    """Check that a node that is taken over cannot speak for others."""
+    security = checked.config.get(SecuritySection)
+    if (security.node_credential_file or security.node_key_file) and not security.agent_token_file:
+        yield CheckResult("identity", "ok", "each node has a credential of its own")
+        return
+    text = (
+        "nodes share one token, so one that is taken over can speak for all: give each its own"
+        " with `outrider enroll`, then remove agent_token_file and heartbeat_key_file"
+    )
+    yield CheckResult("identity", "warn", text)
+
+
+def check_witnesses(checked: CheckedNode) -> Iterator[CheckResult]:
+    """Check the number of witnesses, and whether they can fail together."""
+    section = checked.config.get(WitnessSection)
+    count = len(section.members)
+    if count == 0:
+        yield CheckResult("witnesses", "fail", "[witness] names none")
+        return
+    if count < 3 or count % 2 == 0:
+        text = f"{count} witnesses: use three to survive one failure, or five to survive two"
+        yield CheckResult("witnesses", "warn", text)
+    for vantage, names in section.shared_vantages().items():
+        state: CheckState = "ok" if section.shared_vantage_ok else "warn"
+        text = f"{', '.join(names)} share one vantage point ({vantage}) and fail together"
+        yield CheckResult("witnesses", state, text)
+
+
+# --- connections to the witnesses ---
+
+#: In place of a node's name where this machine is not a node.
+NO_NODE = "doctor"
+
+
+def check_connections(checked: CheckedNode) -> Iterator[CheckResult]:
+    """Check that a majority of witnesses answers this node."""
+    members = checked.config.get(WitnessSection).members
+    try:
+        security = checked.config.get(SecuritySection)
+        name = checked.name
+        token = security.agent_credential(name).token if name else security.service_token()
+    except InputError:
+        token = ""
+    reached = 0
+    for member in members:
+        result = request_orders(member, token, checked.name or NO_NODE)
+        reached += result.state in ("ok", "warn")
+        yield result
+    if members and reached <= len(members) // 2:
+        text = (
+            f"only {reached} of {len(members)} witnesses answer: this node's faults get no quorum"
+        )
+        yield CheckResult("quorum", "fail", text)
+
+
+def request_orders(member: Member, token: str, node: str) -> CheckResult:
+    """Ask one witness for orders, as an agent does."""
+    check = f"witness {member.name}"
+    request = urllib.request.Request(  # noqa: S310 - the scheme is ours
+        f"{member.url}/v1/orders?node={node}&after=0&wait=0",
+        headers={"Authorization": f"Bearer {token}", NODE_HEADER: node},
+    )
+    began = time.monotonic()
+    try:
+        with open_directly(request, 3.0, member.trust(as_node=node != NO_NODE)):
+            seconds = time.monotonic() - began
+    except urllib.error.HTTPError as error:
+        with error:
+            why = {
+                401: "does not accept this node's credential or the agents' token",
+                403: "does not accept this token for agents",
+            }.get(error.code, f"HTTP {error.code}, {refusal_reason(error)}")
+        return CheckResult(check, "fail", f"{member.url} answers, but {why}")
+    except InputError as error:
+        return CheckResult(check, "fail", str(error))
+    except (OSError, http.client.HTTPException) as error:
+        reason = getattr(error, "reason", None) or error or type(error).__name__
+        text = f"{member.url} cannot be reached, or is another program: {reason}"
+        return CheckResult(check, "fail", text)
+    state: CheckState = "ok" if seconds <= WITNESS_SECONDS_MAX else "warn"
+    return CheckResult(check, state, f"{member.url} answers in {seconds * 1000:.0f} ms")
+
+
+def check_certificates(checked: CheckedNode) -> Iterator[CheckResult]:
+    """Check the certificates that witnesses present, and the files of listeners on this machine.
+
+    Both are needed: a listener continues with the previous certificate if a renewal wrote a bad
+    file, and it may not present one that was renewed correctly.
+    """
+    for member in checked.config.get(WitnessSection).members:
+        if member.tls_cert:
+            yield from _presented(member)
+            name = f"files of {member.name}"
+            yield from _certificate_file(name, member.tls_cert, member.tls_key, member)
+    agent = checked.config.get(AgentSection)
+    if agent.metrics_tls_cert:
+        name = "files of agent"
+        yield from _certificate_file(name, agent.metrics_tls_cert, agent.metrics_tls_key, None)
+    alerts = checked.config.get(AlertsConfig)
+    if alerts.metrics_tls_cert:
+        name = "files of deliverer"
+        yield from _certificate_file(name, alerts.metrics_tls_cert, alerts.metrics_tls_key, None)
+
+
+def _presented(member: Member) -> Iterator[CheckResult]:
+    """Check a witness's certificate by a handshake, as every client does."""
+    check = f"certificate {member.name}"
+    try:
+        trust = member.trust()
+        assert trust is not None
+        with (
+            socket.create_connection(
+                (member.address, member.http_port), HANDSHAKE_SECONDS
+            ) as connection,
+            trust.wrap_socket(connection, server_hostname=member.address) as wrapped,
+        ):
+            validity = validity_of(wrapped.getpeercert())
+    except InputError as error:
+        yield CheckResult(check, "fail", str(error))
+        return
+    except ssl.SSLCertVerificationError as error:
+        yield CheckResult(check, "fail", f"{member.url}: {error.verify_message}")
+        return
+    except OSError as error:
+        yield CheckResult(check, "unknown", f"{member.url} presents none: {error}")
+        return
+    yield _validity(check, member.url, validity)
+    if trust.validity is not None and trust.validity.expires_soon(time.time()):
+        yield _validity(f"authority {member.name}", member.tls_ca, trust.validity)
+
+
+def _certificate_file(
+    check: str, cert: str, key: str, member: Member | None
+) -> Iterator[CheckResult]:
+    """Check a certificate file, unless its listener runs on another machine."""
+    if not Path(cert).exists():
+        return
+    try:
+        validity = server_context(cert, key).validity
+        assert validity is not None
+        if member is not None and not accepts_host(cert, key, member.address):
+            text = (
+                f"{cert} does not name {member.address}, the address of {member.name}"
+                " (subjectAltName): clients refuse it"
+            )
+            yield CheckResult(check, "fail", text)
+            return
+    except InputError as error:
+        yield CheckResult(check, "fail", str(error))
+        return
+    yield _validity(check, cert, validity)
+
+
+def _validity(check: str, what: str, validity: Validity) -> CheckResult:
+    now = time.time()
+    begins, ends = (
+        datetime.fromtimestamp(when, UTC).strftime("%Y-%m-%d %H:%M UTC") for when in validity
+    )
+    if now < validity.not_before:
+        text = f"{what}: is not valid before {begins}; is this machine's clock right?"
+        return CheckResult(check, "fail", text)
+    if now >= validity.not_after:
+        return CheckResult(check, "fail", f"{what}: expired at {ends}")
+    days = validity.remaining_seconds(now) / 86400
+    left = f"{days:.0f} days" if days >= 2 else f"{24 * days:.0f} hours"
+    text = f"{what}: expires {ends}, in {left}"
+    if validity.expires_soon(now):
+        return CheckResult(check, "warn", f"{text}, and it was not renewed")
+    return CheckResult(check, "ok", text)
+
+
+# --- folders ---
+
+
+def check_memory_folder(checked: CheckedNode) -> Iterator[CheckResult]:
+    """Check that the agent's folder is in memory, writable, and safe from other users."""
+    section = checked.config.get(AgentSection)
+    # Without a node: a name that does not exist, so that everything above its folder is checked.
+    for path, _, key in section.folders(checked.name or ".none").values():
+        try:
+            check_folder(path, key)
+        except InputError as error:
+            yield CheckResult(key.rpartition(".")[2], "fail", str(error))
+            return
+    slots, _, key = section.folders(".none")["slots"]
+    folder = slots.parents[1]
+    check = key.rpartition(".")[2]
+    existing = next(parent for parent in (folder, *folder.parents) if parent.exists())
+    kind = _file_system(existing)
+    if kind not in MEMORY_FILE_SYSTEMS:
+        text = (
+            f"{folder} is on {kind or 'an unknown file system'}: copies of the state go to a disk"
+        )
+        yield CheckResult(check, "warn", text)
+    free = os.statvfs(existing)
+    state: CheckState = "ok" if os.access(existing, os.W_OK) else "fail"
+    yield CheckResult(check, state, f"{folder}: {_size(free.f_bavail * free.f_frsize)} free")
+
+
+def check_snapshot_folder(checked: CheckedNode) -> Iterator[CheckResult]:
+    """Check that a snapshot can be written, synced and linked, and has enough space."""
+    root = checked.config.get(SnapshotsSection).root
+    if not root:
+        text = "[snapshots] root is not set, so the folder of OUTRIDER_SNAPSHOTS is not checked"
+        yield CheckResult("snapshots", "warn", text)
+        return
+    folder = Path(root)
+    if not folder.is_dir():
+        yield CheckResult("snapshots", "fail", f"{root} is not a folder here")
+        return
+    file_path = folder / f".outrider-doctor-{secrets.token_hex(8)}"
+    link_path = file_path.with_suffix(".link")
+    began = time.monotonic()
+    try:
+        with file_path.open("xb") as file:
+            file.write(b"x" * 4096)
+            file.flush()
+            os.fsync(file.fileno())
+        link_path.hardlink_to(file_path)
+        with contextlib.suppress(FileExistsError):
+            link_path.hardlink_to(file_path)
+            text = f"{root}: a link replaced an existing file; MANIFESTs would not be safe"
+            yield CheckResult("snapshots", "fail", text)
+    except OSError as error:
+        text = f"{root}: cannot write, sync and link there: {error.strerror}"
+        yield CheckResult("snapshots", "fail", text)
+        return
+    finally:
+        for path in (file_path, link_path):
+            path.unlink(missing_ok=True)
+    milliseconds = (time.monotonic() - began) * 1000
+    space = os.statvfs(folder)
+    free = space.f_bavail * space.f_frsize
+    state: CheckState = "ok" if free >= FREE_BYTES_MIN else "warn"
+    text = f"{root}: written, synced and linked in {milliseconds:.0f} ms, {_size(free)} free"
+    yield CheckResult("snapshots", state, text)
+
+
+def _file_system(path: Path) -> str:
+    """Return the type of the file system that has `path`; empty if unknown."""
+    device = path.stat().st_dev
+    try:
+        lines = Path("/proc/self/mountinfo").read_text(encoding="utf-8").splitlines()
+    except OSError:
+        return ""
+    for line in reversed(lines):
+        before, _, behind = line.partition(" - ")
+        major, _, minor = before.split()[2].partition(":")
+        if os.makedev(int(major), int(minor)) == device:
+            return behind.split()[0]
+    return "a folder" if stat.S_ISDIR(path.stat().st_mode) else ""
+
+
+def _size(count: float) -> str:
+    for unit in ("bytes", "KiB", "MiB", "GiB"):
+        if count < 1024:
+            return f"{count:.0f} {unit}"
+        count /= 1024
+    return f"{count:.1f} TiB"
+
+
+# --- this machine ---
+
+
+def check_ports(checked: CheckedNode) -> Iterator[CheckResult]:
+    """Check the agent's UDP port, and the port on which nothing may listen."""
+    if checked.node is None or not checked.node.address:
+        return
+    agent = checked.config.get(AgentSection)
+    address = checked.node.address
+    meanings: dict[str, tuple[CheckState, str]] = {
+        "reply": ("ok", "an agent answers"),
+        "refused": ("ok", "free: no agent runs yet"),
+        "none": ("warn", "no answer and no refusal: a firewall, or another program"),
+    }
+    state, meaning = meanings[_probe(address, agent.udp_port)]
+    yield CheckResult("agent port", state, f"{address}:{agent.udp_port}/udp: {meaning}")
+    closed = f"{address}:{agent.closed_port}/udp"
+    if _probe(address, agent.closed_port) == "refused":
+        yield CheckResult("closed port", "ok", f"{closed} refuses, as probes expect")
+    else:
+        text = f"{closed} does not refuse: a node without an agent is taken for a lost one"
+        yield CheckResult("closed port", "fail", text)
+
+
+def _probe(address: str, port: int) -> Literal["reply", "refused", "none"]:
+    """Probe a port as agents do. Half a second is a hundred times what a local answer takes."""
+    question = probe_question(secrets.token_bytes(NONCE_BYTES))
+    with socket.socket(_family(address), socket.SOCK_DGRAM) as connection:
+        connection.settimeout(0.5)
+        try:
+            connection.connect((address, port))
+            connection.send(question)
+            return "reply" if connection.recv(64) == probe_answer(question) else "none"
+        except ConnectionRefusedError:
+            return "refused"
+        except OSError:
+            return "none"
+
+
+def check_gpus(checked: CheckedNode) -> Iterator[CheckResult]:
+    """Check the number of GPUs."""
+    if checked.node is None or not checked.node.gpus:
+        return
+    expected = checked.node.gpus
+    folder = Path("/proc/driver/nvidia/gpus")
+    if not folder.is_dir():
+        text = f"{expected} expected; there is no driver to count them"
+        yield CheckResult("cards", "unknown", text)
+        return
+    found = sum(1 for _ in folder.iterdir())
+    state: CheckState = "ok" if found == expected else "fail"
+    yield CheckResult("cards", state, f"{found} found, {expected} expected")
+
+
+def check_lag(_checked: CheckedNode) -> Iterator[CheckResult]:
+    """Check how late this process wakes up."""
+    late = 0.0
+    for _ in range(20):
+        due = time.monotonic() + 0.01
+        time.sleep(0.01)
+        late = max(late, time.monotonic() - due)
+    state: CheckState = "ok" if late <= LAG_SECONDS_MAX else "warn"
+    advice = "" if state == "ok" else ": the machine is overloaded, so heartbeats may be late"
+    yield CheckResult("pace", state, f"wakes up at most {late * 1000:.0f} ms late{advice}")
+
+
+def check_receive_buffer(checked: CheckedNode) -> Iterator[CheckResult]:
+    """Check the kernel's limit for the receive buffer of witnesses on this machine."""
+    members = checked.config.get(WitnessSection).members
+    local = [member.name for member in members if _bind_error(member.address) is None]
+    if not local:
+        return
+    nodes = len(checked.config.get(FleetSection).nodes)
+    limit = int(Path("/proc/sys/net/core/rmem_max").read_text(encoding="ascii"))
+    needed = nodes * RECEIVE_BYTES_A_NODE
+    state: CheckState = "ok" if limit >= needed else "warn"
+    need = counted(nodes, "node needs", "nodes need")
+    text = f"net.core.rmem_max is {limit}, {need} {needed} ({', '.join(local)})"
+    yield CheckResult("receive buffer", state, text)
+
+
+def _bind_error(address: str) -> str | None:
+    """Return why this machine cannot use an address; None: it can."""
+    with socket.socket(_family(address), socket.SOCK_DGRAM) as probe:
+        try:
+            probe.bind((address, 0))
+        except OSError as error:
+            return error.strerror or str(error)
+    return None
+
+
+def _family(address: str) -> socket.AddressFamily:
+    return socket.AF_INET6 if ":" in address else socket.AF_INET

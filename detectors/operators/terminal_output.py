@@ -1,0 +1,267 @@
+"""Show the witnesses' answers as text for a terminal."""
+
+from collections.abc import Sequence
+
+from msgspec import UNSET
+from rich.box import SIMPLE
+from rich.table import Table
+from rich.text import Text
+
+from detectors.ledger.views import (
+    ApprovalView,
+    AuditView,
+    DeliveryView,
+    HistoryLine,
+    IncidentView,
+    JobStatus,
+    OutOfService,
+    StatusView,
+    Training,
+)
+from outrider.cli.plurals import counted
+from outrider.cli.terminal import Terminal
+from outrider.explain.entries import REPAIRS
+from outrider.incidents import ResultDetail
+from outrider.parsers.hostlist import compress
+from outrider.standstill_text import full_text
+
+#: Style of each state of an incident.
+STATE_STYLES = {
+    "suspected": "yellow",
+    "confirmed": "bold red",
+    "acting": "bold red",
+    "recovering": "cyan",
+    "resolved": "green",
+    "refuted": "dim",
+}
+#: Clearer words for events of an incident's history.
+EVENTS = {
+    "told": "notification queued",
+    "action_result": "finished:",
+    "action": "ordered:",
+    "ack": "acknowledged",
+    "approve": "approved",
+    "false_alarm": "reported as a false alarm",
+    "standstill": "a job stands",
+    "standstill_over": "stands no longer",
+    "first_step": "first step finished",
+}
+
+
+def print_status(status: StatusView) -> None:
+    """Print witnesses, jobs, open incidents and warnings on one screen."""
+    console = Terminal()
+    mode = Text(status.mode, style="bold green" if status.mode == "act" else "bold yellow")
+    paused = "- PAUSED" if status.paused else ""
+    console.print("site", Text(status.site, style="bold"), "in mode", mode, paused)
+    if status.jobs:
+        console.print(_training_text(Training.of(status.jobs.values())))
+    witnesses = Table("witness", "up", "leader", box=None)
+    for name, seen in status.witnesses.items():
+        up = {True: "yes", False: "no", None: "unknown"}[seen.up]
+        leader = "leader" if name == status.leader else ""
+        witnesses.add_row(name, Text(up, style="red" if up == "no" else ""), leader)
+    console.print(witnesses)
+    deliverer = "up" if status.deliverer else "down"
+    spares = ", ".join(status.spares) or "none"
+    console.print(
+        Text(f"{counted(status.nodes, 'node')}, free spares {spares}, deliverer {deliverer}")
+    )
+    for job, line in status.jobs.items():
+        text = (
+            f"job {job}: attempt {line.attempt}, {counted(line.ranks, 'rank')}, {_job_state(line)}"
+        )
+        if line.goodput is not None:
+            text += f", goodput {100 * line.goodput:.1f} %"
+        console.print(Text(plain(text)))
+        if line.standstill is not UNSET:
+            console.print(Text(f"    {plain(full_text(line.standstill))}", style="bold red"))
+    if status.maintenance:
+        console.print(Text(plain(f"maintenance: {', '.join(status.maintenance)}")))
+    by_cause: dict[OutOfService, list[str]] = {}
+    for node, cause in status.out_of_service.items():
+        by_cause.setdefault(cause, []).append(node)
+    for cause, nodes in by_cause.items():
+        console.print(Text(plain(_quarantine_text(nodes, cause)), style="yellow"))
+    if status.open:
+        print_incidents(status.open)
+    else:
+        console.print("no open incident", style="green")
+    for warning in status.warnings:
+        console.print(Text(f"warning: {plain(warning)}", style="yellow"))
+
+
+def _training_text(training: Training) -> Text:
+    text = "training: " + (
+        f"{counted(training.jobs_running, 'job')} on {counted(training.gpus_running, 'GPU')}"
+        if training.jobs_running
+        else "no job"
+    )
+    if training.jobs_idle:
+        text += (
+            f"; {counted(training.gpus_idle, 'GPU')} idle in {counted(training.jobs_idle, 'job')}"
+        )
+    if training.jobs_unknown:
+        text += f"; {counted(training.jobs_unknown, 'job')} not heard"
+    return Text(text, style="bold red" if training.jobs_idle else "bold")
+
+
+def _quarantine_text(nodes: list[str], cause: OutOfService) -> str:
+    """Return why nodes are out of service, and how they come back."""
+    name = cause.incident[:8]
+    repair = REPAIRS.get(cause.repair, f"see `outrider incidents {name}`")
+    release = f"`outrider release {nodes[0]}`" + (" and so on" if nodes[1:] else "")
+    why = f"{cause.fault or 'incident'} {name}"
+    return f"quarantined: {compress(nodes)} ({why}): {repair}, then {release}"
+
+
+def _job_state(line: JobStatus) -> str:
+    """Return a job's state; if unknown, since when. Witnesses of older versions omit it."""
+    if line.state != "unknown":
+        return line.state
+    if line.heard_s is None:
+        return "unknown (no rank was heard)"
+    return f"unknown (no rank was heard for {line.heard_s / 60:.0f} min)"
+
+
+def print_incidents(incidents: Sequence[IncidentView]) -> None:
+    """Print incidents, a few lines each."""
+    if not incidents:
+        Terminal().print("no incident")
+        return
+    for incident in incidents:
+        Terminal().print(incident_text(incident))
+
+
+def incident_text(incident: IncidentView) -> Text:
+    """Return an incident in a few lines that fit 80 columns.
+
+    Id, time in UTC, state, fault and response; subject; explanation; what waits for approval.
+    """
+    name = incident.incident[:8]
+    text = Text(f"{plain(name)}  {plain(_short_time(incident.opened))} UTC  ")
+    text.append(f"{plain(incident.state):10}", style=STATE_STYLES.get(incident.state, ""))
+    text.append(f"  {plain(incident.fault)} -> {plain(incident.response)}", style="bold")
+    subject = "  ".join(f"{key} {value}" for key, value in incident.subject.names().items())
+    for line in (subject, incident.explanation):
+        if line:
+            text.append(f"\n    {plain(line)}")
+    if incident.approval is not None:
+        text.append(f"\n    {plain(_approval(name, incident.approval))}", style="bold yellow")
+    if incident.acknowledged:
+        text.append(f"\n    acknowledged by {plain(incident.acknowledged)}", style="green")
+    return text
+
+
+def _approval(name: str, approval: ApprovalView) -> str:
+    """Return what waits for approval, until when, what happens then, and how to approve."""
+    then = "it is done" if approval.default == "act" else "nothing is done"
+    if approval.until:
+        until = f"until {_short_time(approval.until)} UTC, then {then}"
+    else:
+        until = "without a time limit"
+    actions = ", ".join(approval.actions)
+    return f"waits for approval of {actions}, {until}: outrider approve {name}"
+
+
+def _short_time(wall: object) -> str:
+    """Return `05-17 09:08:07` of an ISO time."""
+    return str(wall)[5:19].replace("T", " ")
+
+
+def plain(text: object) -> str:
+    """Return text without control characters, which could change the terminal's state."""
+    return "".join(letter if letter.isprintable() else " " for letter in str(text))
+
+
+def print_incident(incident: IncidentView) -> None:
+    """Print one incident with its history, timings, evidence, votes and deliveries."""
+    console = Terminal()
+    print_incidents([incident])
+    start = incident.history[0].t if incident.history else 0.0
+    # Ranks report one by one that they are restored; the last one counts.
+    superseded = [line for line in incident.history if line.event == "restored"][:-1]
+    for line in incident.history:
+        if not any(line is one for one in superseded):
+            console.print(Text(f"  {line.t - start:8.2f} s  {plain(_event_text(line))}"))
+    for name, parts in (("detected in", incident.detection), ("whole outage", _outage(incident))):
+        if parts:
+            terms = " + ".join(
+                f"{part} {seconds:.2f}" for part, seconds in parts.items() if part != "total"
+            )
+            console.print(Text(f"  {name} {parts['total']:.2f} s = {terms}"))
+    if incident.repair not in ("", "none") and incident.state != "refuted":
+        console.print(Text(f"  repair: {REPAIRS.get(incident.repair, incident.repair)}"))
+    for evidence in incident.evidence:
+        text = f"  evidence ({evidence.layer}, {evidence.effect}): {evidence.text}"
+        console.print(Text(plain(text)))
+    votes = ", ".join(f"{name} {vote}" for name, vote in incident.votes.items())
+    console.print(Text(f"  votes: {votes or 'none'}"))
+    for row in incident.actions:
+        console.print(Text(f"  {plain(_delivery_text(row))}"))
+
+
+def _outage(incident: IncidentView) -> dict[str, float] | None:
+    """Return the seconds from the fault to the end of its recovery, by part; None: no recovery."""
+    times = incident.times
+    if not incident.recovery or not times.keys() >= {"confirmed", "resolved"}:
+        return None
+    detection = (incident.detection or {}).get("total", 0.0)
+    recovery = incident.recovery["total"]
+    between = max(0.0, times["resolved"] - times["confirmed"] - recovery)
+    parts = {"detection": detection, "snapshot and restart": between}
+    return parts | incident.recovery | {"total": detection + between + recovery}
+
+
+def _delivery_text(row: DeliveryView) -> str:
+    """Return what became of a message. One that a target takes has that target's name."""
+    if not row.target and row.state == "done":
+        if row.type == "job.restart.requested":
+            return f"{row.type} to the launcher: done"
+        return f"{row.type}: not sent, no target handles it"
+    to = f" to {row.target}" if row.target else ""
+    error = f", {row.error}" if row.error else ""
+    return f"{row.type}{to}: {row.state}, {counted(row.attempts, 'attempt')}{error}"
+
+
+def _event_text(line: HistoryLine) -> str:
+    """Return a line of an incident's history as text."""
+    detail = _detail_text(line.detail) if line.detail else ""
+    if line.outcome == "done" and detail.startswith("no target handles"):
+        return f"no one was notified: {detail}"
+    words = (line.event, line.action, line.outcome, line.refused)
+    what = " ".join(EVENTS.get(word, word) for word in words if word)
+    why = line.explanation or line.reason or detail
+    return f"{what}: {why}" if why else what
+
+
+def _detail_text(detail: ResultDetail) -> str:
+    """Return the outcome of an action in words; `--json` has all fields."""
+    parts = (
+        "dry run" if detail.dry_run else "",
+        detail.error or detail.reason_code,
+        f"HTTP {detail.status}" if detail.status else "",
+        detail.said or detail.note or detail.result,
+        f"on {compress({node for node in detail.nodes if node})}" if detail.nodes else "",
+        "" if detail.step is None else f"step {detail.step}",
+        detail.manifest or detail.path,
+        *(f"{url}: {answer}" for url, answer in (detail.members or {}).items()),
+    )
+    return ", ".join(part for part in parts if part)
+
+
+def print_audit(entries: Sequence[AuditView]) -> None:
+    """Print audit entries as a table."""
+    if not entries:
+        Terminal().print("no entry: nothing was done, refused or delivered")
+        return
+    table = Table("when (UTC)", "who", "what", "incident", "about", "why", box=SIMPLE)
+    for column in table.columns[:4]:
+        column.no_wrap = True
+    for entry in entries:
+        about = entry.action or entry.type or entry.target
+        about = "" if about == entry.incident else about
+        incident = (entry.incident or "")[:8]
+        cells = (_short_time(entry.wall), entry.who, entry.what, incident, about, entry.why)
+        table.add_row(*(Text(plain(cell)) for cell in cells))
+    Terminal().print(table)

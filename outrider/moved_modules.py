@@ -1,0 +1,83 @@
+"""Modules that a release had in another package can still be imported, and run, under that name."""
+
+import importlib
+import sys
+from importlib.machinery import ModuleSpec
+from types import CodeType, ModuleType
+from typing import Any, Final
+
+#: The package of a release and the present one -> the modules.
+_MOVES: Final = {
+    ("detectors.witness", "detectors"): "ledger",
+    ("outrider", "outrider.system"): "clock linux pod_api safe_paths site_commands tls",
+    ("outrider", "outrider.protocol"): "credentials wire",
+    ("outrider.sdk", "outrider.protocol"): "area cells copy_wire progress_page",
+    ("outrider.sdk", "outrider.sdk.state"): (
+        "master_weights optimizers randomness sharding state_check training_state"
+    ),
+    ("outrider.sdk", "outrider.sdk.devices"): "device",
+    ("outrider.sdk", "outrider.sdk.watch"): "failures progress",
+    ("outrider.sdk", "outrider.sdk.save"): (
+        "archiver copier lost_rank periodic snapshotter step_copier writer"
+    ),
+    ("outrider.sdk", "outrider.sdk.restore"): "restoring resume_check",
+    ("detectors.witness", "detectors.ledger"): "incident_record views",
+    ("detectors.witness", "detectors.operators"): "commands doctor terminal_output up",
+    ("detectors.witness", "detectors.witness.local_state"): (
+        "engine_memory_files journal kept_commands"
+    ),
+    ("detectors.core.rules", "detectors.core.rules.gpus"): (
+        "gpu_driver_hangs gpu_health gpu_program_errors gpu_xid_cases gpu_xids"
+    ),
+    ("detectors.core.rules", "detectors.core.rules.network"): (
+        "nic_events port_counters port_flapping port_links port_table shared_ports"
+    ),
+    ("detectors.core.rules", "detectors.core.rules.hosts"): (
+        "domains host node_reports silent_nodes storage unstable_nodes"
+    ),
+    ("detectors.core.rules", "detectors.core.rules.jobs"): (
+        "exits hang loss resume steps stragglers"
+    ),
+}
+#: Name in a release -> present name.
+MOVED: Final = {
+    f"{old}.{name}": f"{new}.{name}"
+    for (old, new), names in _MOVES.items()
+    for name in names.split()
+}
+
+
+class _Finder:
+    """Finds and loads an old name as the very module that has the new one."""
+
+    def find_spec(self, name: str, *_: Any) -> ModuleSpec | None:
+        return ModuleSpec(name, self) if _present_name(name) else None  # type: ignore[arg-type]
+
+    def create_module(self, spec: ModuleSpec) -> None:
+        """Leave that to Python."""
+
+    def exec_module(self, module: ModuleType) -> None:
+        from outrider.deprecation import warn_renamed
+
+        name = _present_name(module.__name__)
+        sys.modules[module.__name__] = importlib.import_module(name)
+        warn_renamed(module.__name__, name)
+
+    def get_code(self, name: str) -> CodeType:
+        """Return the code for `python -m`: a release's running services start their children so."""
+        from importlib.util import find_spec
+
+        spec: Any = find_spec(_present_name(name))
+        code: CodeType = spec.loader.get_code(spec.name)
+        return code
+
+
+def _present_name(name: str) -> str:
+    """Return the present name of a moved module, or of one in a moved package; else ""."""
+    package, _, last = name.rpartition(".")
+    return MOVED.get(name) or (f"{MOVED[package]}.{last}" if package in MOVED else "")
+
+
+def install() -> None:
+    """Let imports find the old names, before a folder that an update has left behind."""
+    sys.meta_path.insert(0, _Finder())

@@ -1,0 +1,1 @@
+"""Copies from a device, and what its streams, graphs and pinned memory ask for."""

@@ -1,0 +1,323 @@
+"""Copies of tensors into the copy area: directly on the CPU, on a GPU by a separate stream.
+
+The training thread runs ahead of a GPU: a step that Python calls finished may still wait behind a
+hung collective. An event recorded at the end of each step shows it; only when the event has passed
+does memory hold that step, and only then is a copy begun. It uses a non-blocking stream of high
+priority, and pinned host memory. That stream never waits for the training's, and nothing waits for
+the device as a whole: both would hang together with it.
+Source: CUDA C++ Programming Guide, sections "Streams" and "Page-Locked Host Memory".
+
+Every call names its device, because a new thread is on device 0 and would open a context there. The
+calls are those of `torch.get_device_module`, which all supported versions of torch have.
+"""
+
+import contextlib
+import math
+import time
+from collections.abc import Callable, Iterable, Iterator
+from typing import Any, Final, Protocol
+
+from outrider.protocol.area import CopyArea
+from outrider.sdk.devices import graph_captures
+from outrider.sdk.devices.pinning import Pinning
+from outrider.sdk.log import warn_once
+from outrider.snapshots.errors import SnapshotError
+
+#: A copy that takes longer is abandoned: the device is not responding. 64 GB at 10 GB/s take 6 s.
+_COPY_SECONDS_MAX: Final = 30.0
+#: How long a copy waits for the end of the capture of a graph.
+_CAPTURE_SECONDS_MAX: Final = 10.0
+#: A wait for a device asks after a tenth of the time that it has taken, within these bounds.
+_PAUSE_SECONDS: Final = (0.0005, 0.01)
+#: Tensors on `meta` have no memory yet, and so do not decide where the state is.
+_WITHOUT_STREAMS: Final = ("cpu", "meta")
+_MODULE_CALLS: Final = ("Event", "Stream", "current_stream", "device", "stream")
+
+
+class Mark:
+    """A place in a stream of each device. No device is asked while a graph is captured."""
+
+    def __init__(self, events: Iterable[tuple["_CopyStream", Any]]) -> None:
+        self._events = list(events)
+        self._has_passed = not self._events
+
+    def has_passed(self) -> bool:
+        """Return whether all devices are known to have finished what was queued before it."""
+        if not self._has_passed and self._ask(all, unknown=False):
+            self._has_passed = True
+        return self._has_passed
+
+    def is_reached(self) -> bool:
+        """Return whether any device may have begun what was queued after it."""
+        return self._has_passed or self._ask(any, unknown=True)
+
+    def wait(self, seconds: float, unless: Callable[[], bool] = bool) -> bool:
+        """Return whether it passes within `seconds`; give up as soon as `unless()` is true."""
+        began = time.monotonic()
+        while not self.has_passed():
+            if (waited := time.monotonic() - began) > seconds or unless():
+                return False
+            time.sleep(max(_PAUSE_SECONDS[0], min(waited / 10, _PAUSE_SECONDS[1])))
+        return True
+
+    def seconds_since(self, earlier: "Mark") -> float:
+        """Return the devices' longest time between two marks that have passed; NaN: unknown."""
+        # A kind of device need not be able to time its events.
+        with graph_captures.held_off() as is_free, contextlib.suppress(RuntimeError, ValueError):
+            if is_free:
+                pairs = zip(earlier._events, self._events, strict=True)
+                return max(one.seconds(begin, end) for (_, begin), (one, end) in pairs)
+        return math.nan
+
+    def _ask(self, combine: Callable[[Iterable[bool]], bool], *, unknown: bool) -> bool:
+        with graph_captures.held_off() as is_free, _device_errors():
+            if not is_free:
+                return unknown
+            return combine(stream.has_passed(event) for stream, event in self._events)
+
+
+class CopyDevice(Protocol):
+    """The device that holds the job's tensors.
+
+    Attributes:
+        first: the `torch.device` with the lowest index; None: the CPU.
+    """
+
+    first: Any
+
+    def as_current(self) -> contextlib.AbstractContextManager[object]:
+        """Return a context in which it is the thread's device; the script may not have set it."""
+        ...
+
+    def uuid(self) -> str | None:
+        """Return the UUID of the first device as NVML writes it; None: it has none."""
+        ...
+
+    def mark(self) -> Mark:
+        """Mark the end of what the training thread has queued."""
+        ...
+
+    def is_capturing(self) -> bool:
+        """Return whether the thread's kernels are recorded into a graph, and do not run."""
+        ...
+
+    def prepare(self, area: CopyArea) -> None:
+        """Prepare a copy area, once, before it is needed."""
+        ...
+
+    def close(self, seconds: float) -> None:
+        """Undo `prepare`, and wait for that for at most `seconds`."""
+        ...
+
+    def reading(self) -> contextlib.AbstractContextManager[None]:
+        """Return a context for code that may read a value from the device's memory.
+
+        A gradient scaler's `state_dict` does.
+        """
+        ...
+
+    def launch(self, pairs: Iterable[tuple[Any, Any]]) -> None:
+        """Begin to copy (target in the area, tensor of the job) pairs, as memory holds them now."""
+        ...
+
+    def finish(self) -> None:
+        """Wait until the copy that was launched is complete."""
+        ...
+
+    def order_after_copy(self) -> None:
+        """Let what the training thread does next begin after the copy that was launched."""
+        ...
+
+
+def device_of(tensors: Iterable[Any]) -> CopyDevice:
+    """Return the device that holds the job's tensors.
+
+    Raises:
+        SnapshotError: the SDK cannot tell when this kind of device has finished a step.
+    """
+    devices = {one.device for one in tensors if one.device.type not in _WITHOUT_STREAMS}
+    if not devices:
+        return CpuDevice()
+    import torch
+
+    kinds = sorted({one.type for one in devices})
+    module = None
+    with contextlib.suppress(RuntimeError):  # torch has no module for this kind
+        module = torch.get_device_module(kinds[0])
+    if len(kinds) > 1 or not all(hasattr(module, name) for name in _MODULE_CALLS):
+        raise SnapshotError(
+            f"the model is on {' and '.join(kinds)}, where the end of a step cannot be seen"
+        )
+    return StreamDevice(module, sorted(devices, key=lambda one: one.index))
+
+
+class CpuDevice:
+    """The CPU: memory always holds what Python has finished."""
+
+    first: Any = None
+
+    def as_current(self) -> contextlib.AbstractContextManager[object]:
+        return contextlib.nullcontext()
+
+    def uuid(self) -> str | None:
+        return None
+
+    def mark(self) -> Mark:
+        return Mark(())
+
+    def is_capturing(self) -> bool:
+        return False
+
+    def prepare(self, area: CopyArea) -> None:
+        return None
+
+    def close(self, seconds: float) -> None:
+        return None
+
+    def reading(self) -> contextlib.AbstractContextManager[None]:
+        return contextlib.nullcontext()
+
+    def launch(self, pairs: Iterable[tuple[Any, Any]]) -> None:
+        import torch
+
+        both = list(pairs)
+        if both:
+            # One call, so that the interpreter's lock is free for the training thread meanwhile.
+            with torch.no_grad():
+                torch._foreach_copy_([target for target, _ in both], [one for _, one in both])
+
+    def finish(self) -> None:
+        return None
+
+    def order_after_copy(self) -> None:
+        return None
+
+
+class _CopyStream:
+    """The SDK's stream on one device, and the events that order it with the training."""
+
+    def __init__(self, module: Any, device: Any) -> None:
+        self._module = module
+        self._index: int = device.index
+        with module.device(self._index):
+            self._stream = module.Stream(self._index, priority=-1)
+            self.copied = module.Event()
+
+    def record(self) -> Any:
+        """Return a new event at the end of the thread's stream."""
+        event = self._module.Event(enable_timing=True)
+        event.record(self._module.current_stream(self._index))
+        return event
+
+    def has_passed(self, event: Any) -> bool:
+        with self._module.device(self._index):
+            return bool(event.query())
+
+    def seconds(self, begin: Any, end: Any) -> float:
+        with self._module.device(self._index):
+            return float(begin.elapsed_time(end)) / 1e3
+
+    @contextlib.contextmanager
+    def as_current(self) -> Iterator[None]:
+        # The device first: a stream's context sets the device that it has found again at its end.
+        with self._module.device(self._index), self._module.stream(self._stream):
+            yield
+
+    def end_copy(self) -> None:
+        self.copied.record(self._stream)
+
+    def order_after_copy(self) -> None:
+        self._module.current_stream(self._index).wait_event(self.copied)
+
+
+class StreamDevice:
+    """The GPUs, or other accelerators with streams and events, that hold the job's tensors."""
+
+    def __init__(self, module: Any, devices: Iterable[Any]) -> None:
+        graph_captures.watch(module)
+        self._module = module
+        self._streams = {one: _CopyStream(module, one) for one in devices}
+        self._pinning: Pinning | None = None
+        self._last_mark = Mark(())
+        self.first = next(iter(self._streams))
+
+    def as_current(self) -> contextlib.AbstractContextManager[object]:
+        context: contextlib.AbstractContextManager[object]
+        context = self._module.device(self.first.index)
+        return context
+
+    def uuid(self) -> str | None:
+        """Ask for the properties of a device that has a context already."""
+        try:
+            text = str(self._module.get_device_properties(self.first.index).uuid)
+        except (AttributeError, RuntimeError):
+            return None
+        return text if text.startswith(("GPU-", "MIG-")) else f"GPU-{text}"
+
+    def mark(self) -> Mark:
+        if not self.is_capturing():  # or the event would belong to the graph
+            self._last_mark = Mark((one, one.record()) for one in self._streams.values())
+        return self._last_mark
+
+    def is_capturing(self) -> bool:
+        return bool(getattr(self._module, "is_current_stream_capturing", bool)())
+
+    def prepare(self, area: CopyArea) -> None:
+        """Pin the area for as long as it is referred to, or until `close`."""
+        self._pinning = Pinning(self._module, self.first.index, area)
+        if why := self._pinning.failure:
+            warn_once("pinned", f"the copy area could not be pinned ({why}): copies will be slower")
+
+    def close(self, seconds: float) -> None:
+        if self._pinning is not None:
+            self._pinning.release(seconds)
+
+    @contextlib.contextmanager
+    def reading(self) -> Iterator[None]:
+        """Wait for the SDK's own streams only; the training's may hang."""
+        with contextlib.ExitStack() as stack:
+            if not stack.enter_context(graph_captures.held_off(_CAPTURE_SECONDS_MAX)):
+                raise SnapshotError("the device cannot be read while a graph is captured")
+            stack.enter_context(_device_errors())
+            for stream in self._streams.values():
+                stack.enter_context(stream.as_current())
+            yield
+
+    def launch(self, pairs: Iterable[tuple[Any, Any]]) -> None:
+        import torch
+
+        with self.reading(), torch.no_grad():
+            try:
+                for target, source in pairs:
+                    if not source.is_cpu and source.device not in self._streams:
+                        raise SnapshotError(
+                            f"a tensor is on {source.device}, where the model was not at `attach`"
+                        )
+                    target.copy_(source, non_blocking=not source.is_cpu)
+            finally:
+                for stream in self._streams.values():
+                    stream.end_copy()
+
+    def order_after_copy(self) -> None:
+        """Let the device wait, not Python, which may run ahead."""
+        for stream in () if self.is_capturing() else self._streams.values():
+            stream.order_after_copy()
+
+    def finish(self) -> None:
+        if not Mark((one, one.copied) for one in self._streams.values()).wait(_COPY_SECONDS_MAX):
+            raise SnapshotError("the device is not responding: the copy was abandoned")
+
+
+@contextlib.contextmanager
+def _device_errors() -> Iterator[None]:
+    """Turn a sticky device error into a SnapshotError.
+
+    After an uncorrectable memory error or an illegal access nothing can be read from a device.
+    """
+    import torch
+
+    try:
+        yield
+    except getattr(torch, "AcceleratorError", RuntimeError) as error:  # added after torch 2.6
+        reason = " ".join(str(error).split())[:200]
+        raise SnapshotError(f"the device cannot be read: {reason}") from None

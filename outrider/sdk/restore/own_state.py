@@ -1,0 +1,61 @@
+"""Put together what a rank resumes with: a shard, which may be a replica's, and its own state."""
+
+from outrider.sdk.log import warn_once
+from outrider.sdk.restore.restoring import SavedState, extremes, has_process_group, on_all_ranks
+from outrider.sdk.settings import RankIdentity
+from outrider.sdk.state.frozen import tensor_bytes, thaw
+from outrider.sdk.state.loop_state import End, Moment, Resume, read_moments
+from outrider.sdk.state.randomness import RandomGenerators
+from outrider.sdk.state.rank_states import Parts, RankStates
+from outrider.snapshots.errors import RestoreError
+from outrider.snapshots.shard import ShardContents
+
+
+def find_own_state(
+    identity: RankIdentity,
+    saved: SavedState,
+    contents: ShardContents,
+    states: RankStates,
+    generators: RandomGenerators,
+) -> tuple[Resume, Parts]:
+    """Return what was recorded around the saved step, and this rank's own parts. Collective.
+
+    Raises:
+        RestoreError: the shard's record cannot be read.
+    """
+    tree, facts, _ = contents
+    in_shard = {name: tensor_bytes(one) for name, one in tree.get("loop", {}).items()}
+    is_own = facts.get("slot", identity.slot) == identity.slot
+    own = states.find(saved.step, facts.get("held", {})) | (in_shard if is_own else {})
+    own = own if in_shard and "end" in own else {}
+    try:
+        end: End = thaw((own or in_shard)["end"]) if in_shard else {"epoch": facts["sampler_epoch"]}
+        position = thaw(end["position"]) if "position" in end else tree.get("data")
+        # A replica's schedulers and counters are this rank's too; its generators are not.
+        moments = {
+            name: Moment(one.at, {}, one.small) for name, one in read_moments(in_shard).items()
+        }
+        moments |= read_moments(own)
+    except ValueError as error:
+        raise RestoreError(f"step {saved.step}: the state of its loop: {error}") from None
+    is_gone = bool(in_shard and not own and end["random"])
+    if in_shard and not own:
+        alike = saved.snapshot.shard(identity.slot).get("same_random", []) if saved.snapshot else []
+        if is_gone:
+            end["random"] = generators.substitute(end["random"], alike, saved.step + 1)
+        end["ahead"] = [end["random"]] * len(end.get("ahead", ()))
+        if "torch" not in alike:
+            end["orders"] = []
+    world = identity.world
+    gone = extremes(identity.slot if is_gone else -1, world)[1]
+    if gone >= 0 and (identity.slot == 0 or not has_process_group(world)):
+        warn_once(
+            "random state gone",
+            f"the resume is not exact: the random state of rank {gone} (and of any rank lost with "
+            f"it) after step {saved.step} is gone, so it draws other numbers from here on",
+        )
+    # Ranks that set their schedulers differently would drift apart.
+    common = [name for name in ("next", "pass") if on_all_ranks(name in moments, world)]
+    knows_random = on_all_ranks("next" in own or generators.reseeds or is_gone, world)
+    moments = {name: moments[name] for name in common}
+    return Resume(saved.step, position, end, moments, knows_random), own

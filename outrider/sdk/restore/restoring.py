@@ -1,0 +1,360 @@
+"""Choose the state from which all ranks resume, and where each one reads it.
+
+1. Copies in memory, if every rank has one of a step that is newer than all snapshots: the ranks
+   were lost together, or the storage failed. A rank asks its own node first, then its partner.
+2. The newest sound snapshot. A shard is read from disk only if neither node has the same bytes.
+3. The newest sound snapshot of the archive, if the shared folder has none.
+"""
+
+import contextlib
+import sys
+import tempfile
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from pathlib import Path
+from typing import Final, Literal, NamedTuple
+
+from outrider.protocol.area import CopyArea, SharedFile
+from outrider.protocol.copy_wire import fetch_copy
+from outrider.sdk.log import warn_once
+from outrider.sdk.save.snapshotter import NotifySnapshot
+from outrider.sdk.settings import RankIdentity
+from outrider.snapshots.archive import Archive, ArchiveError
+from outrider.snapshots.errors import RestoreError, SnapshotError, StaleFenceError
+from outrider.snapshots.fence import check_fence
+from outrider.snapshots.holders import LAST_HOLDERS, Holders, read_holders, remove_holders
+from outrider.snapshots.layout import job_folder
+from outrider.snapshots.manifest import RankFacts
+from outrider.snapshots.restore import SnapshotSet, check_fit, usable_sets, why_unfit
+from outrider.snapshots.shard import read_facts
+from outrider.snapshots.shard_digests import shard_matches
+from outrider.snapshots.soundness import (
+    check_contents,
+    find_repeated,
+    mark_unsound,
+    why_not_finite,
+    why_unsound,
+)
+
+Source = Literal["memory", "partner", "disk", "archive"]
+#: Instead of a step, from a rank that a snapshot does not fit.
+_REFUSED: Final = -2
+
+
+class SavedState(NamedTuple):
+    """A rank's state at the end of a step.
+
+    Attributes:
+        snapshot: that the shard belongs to; None: the step was in memory only.
+    """
+
+    step: int
+    source: Source
+    shard: Path | memoryview
+    snapshot: SnapshotSet | None = None
+
+
+class StateFinder(contextlib.ExitStack):
+    """Finds the state to resume from. What it returns is valid until its context ends.
+
+    Args:
+        identity: of this rank; `root` must be set.
+        facts: of this rank; None: it loads nothing, but takes part in the collectives.
+        notify: notifies the agent of damaged snapshots.
+        previous: the copy area of this slot's last attempt on this node; empty: none.
+    """
+
+    def __init__(
+        self,
+        identity: RankIdentity,
+        facts: RankFacts | None,
+        notify: NotifySnapshot,
+        previous: SharedFile,
+    ) -> None:
+        super().__init__()
+        assert identity.root is not None
+        self._identity = identity
+        self._root = identity.root
+        self._folder = job_folder(identity.root, identity.job)
+        self._facts = facts
+        self._notify = notify
+        together = has_process_group(identity.world)
+        #: Whose shards this rank checks: all, if it cannot ask the others.
+        self._slots = [identity.slot] if together else list(range(identity.world))
+        self._damaged: list[str] = []
+        self._sound: dict[Path, SavedState] = {}
+        self._copies: list[SavedState] = []
+        self._last = Holders()
+        # A first attempt may be meant to go back, after someone removed the newest snapshots.
+        if identity.attempt > 1 and len(self._slots) == 1:
+            self._last = read_holders(self._folder, LAST_HOLDERS, slot=identity.slot)
+            self._copies = _copies_in((previous, identity.copies), identity)
+        home = self._last.homes.get(identity.slot, "") if self._last.send_every else ""
+        places = [home, self._last.keepers.get(identity.slot, "")]
+        #: Nodes that may have copies of this slot. A rank that has moved may have lost its own.
+        self._places = list(filter(None, places if self._copies else reversed(places)))
+
+    def find(self, limit: int = sys.maxsize) -> SavedState | None:
+        """Return the newest sound state up to step `limit`; None: nothing was ever saved.
+
+        All ranks return the same step. Collective, if there is a process group.
+
+        Raises:
+            RestoreError: there are snapshots, but they do not fit this job or all are damaged.
+            StaleFenceError: a newer attempt has replaced this one.
+        """
+        sets = self._list()
+        newest = sets[0].step if sets else -1
+        found = self._agree(lambda last: self._in_memory(range(newest + 1, last + 1)), limit)
+        if found is not None:
+            return found
+        if self._identity.slot == 0:  # later attempts must not return to those copies
+            with contextlib.suppress(OSError):
+                remove_holders(self._folder, LAST_HOLDERS)
+        found = self._agree(
+            lambda last: self._first_sound((one for one in sets if one.step <= last), "disk"), limit
+        )
+        if found is None and self._identity.archive:
+            found = self._agree(
+                lambda last: self._first_sound(self._archived(last), "archive"), limit
+            )
+        if found is None and not on_all_ranks(not self._damaged, self._identity.world):
+            reasons = "; ".join(self._damaged) or "other ranks found damage in theirs"
+            raise RestoreError(f"all snapshots are damaged: {reasons}")
+        return found
+
+    def can_go_back(self, steps: range, fence: int) -> bool:
+        """Return whether to resume after one of these steps, by an order with this fence.
+
+        Not if there is no such state, nor if the job has saved a later step since. Collective.
+        """
+        world = self._identity.world
+        sets = self._list()
+        later = [one for one in sets if one.step >= steps.stop]
+        if not on_all_ranks(all(one.fence < fence for one in later), world):
+            return False
+        sound = self._agree(
+            lambda last: self._first_sound((one for one in sets if one.step <= last), "disk"),
+            steps.stop - 1,
+        )
+        if sound is None:  # a job without any snapshot begins again
+            return on_all_ranks(not sets and not self._identity.archive, world) and -1 in steps
+        return sound.step in steps
+
+    @property
+    def skipped(self) -> bool:
+        """Whether a snapshot was passed over because it is damaged."""
+        return bool(self._damaged)
+
+    def _list(self) -> tuple[SnapshotSet, ...]:
+        try:
+            check_fence(self._root, self._identity.job, self._identity.fence)
+        except StaleFenceError:
+            raise
+        except SnapshotError:
+            pass  # the listing says so, and which snapshots are trusted then
+        found = usable_sets(self._root, self._identity.job, slot=_only_slot(self._identity))
+        if found.fence_damage:
+            warn_once("fence damage", found.fence_damage)
+        for _, reason in (*found.damaged, *found.untrusted):
+            warn_once(reason, f"snapshot skipped: {reason}")
+        if self._facts is not None:
+            self._damaged += [one.reason for one in found.damaged]
+        return found.sets
+
+    def _agree(self, newest: Callable[[int], SavedState | None], limit: int) -> SavedState | None:
+        """Lower the limit until `newest` finds the same step on all ranks."""
+        world = self._identity.world
+        while True:
+            try:
+                own = newest(limit) if self._facts is not None else None
+            except RestoreError:
+                extremes(_REFUSED, world)  # the other ranks wait for this one's answer
+                raise
+            limit, largest = extremes(-1 if own is None else own.step, world)
+            if limit == _REFUSED:
+                raise RestoreError("another rank cannot load the snapshot: its log says why")
+            if limit == largest:
+                return own
+
+    def _copies_of(self, steps: range) -> Iterator[SavedState]:
+        """Yield this slot's copies of these steps: those at hand, then those that nodes keep."""
+        yield from [one for one in self._copies if one.step in steps]
+        for place in list(self._places):
+            yield from self._fetch(place, steps)
+
+    def _fetch(self, place: str, steps: range) -> Iterator[SavedState]:
+        identity = self._identity
+        while steps:
+            try:
+                data = fetch_copy(place, self._last.copies_key, identity.job, identity.slot, steps)
+            except (OSError, ValueError) as error:
+                warn_once(f"partner {place}", f"no copy from the node at {place}: {error}")
+                self._places.remove(place)
+                return
+            if data is None:
+                return
+            copy = SavedState(read_facts(data)["step"], "partner", data)
+            self._copies.append(copy)
+            yield copy
+            steps = range(steps.start, min(copy.step, steps.stop - 1))
+
+    def _in_memory(self, steps: range) -> SavedState | None:
+        """Return the newest sound copy that the last attempt made after one of these steps."""
+        assert self._facts is not None
+        is_alone = self._identity.world == 1  # then no other rank's copy has to match
+        for copy in self._copies_of(steps) if self._last.copied or is_alone else ():
+            assert isinstance(copy.shard, memoryview)
+            try:
+                facts = read_facts(copy.shard)
+                in_series = is_alone or facts.get("series") == self._last.series
+                if not in_series or why_unfit(facts, self._facts):
+                    continue
+                if (facts["step"], facts["rank"]) != (copy.step, self._identity.rank):
+                    continue
+                why = why_not_finite(facts, copy.shard, moments=True)
+            except (RestoreError, ValueError, KeyError):
+                why = "it is not a shard"
+            if why is None:
+                return copy
+            warn_once(why, f"copy of step {copy.step} skipped: {why}")
+        return None
+
+    def _first_sound(self, candidates: Iterable[SnapshotSet], source: Source) -> SavedState | None:
+        assert self._facts is not None
+        slot = self._identity.slot
+        rng_kinds = {"python", "torch", "numpy", *self._facts["rng_kinds"]}
+        for snapshot in candidates:
+            if snapshot.folder in self._sound:
+                return self._sound[snapshot.folder]
+            known = [one for one in self._slots if one < snapshot.manifest["world_size"]]
+            copy = self._same_in_memory(snapshot) if slot in known else None
+            why = find_repeated(snapshot, known) if copy else why_unsound(snapshot, known)
+            if why is None:
+                check_fit(snapshot, self._facts, slot=slot, rng_kinds=rng_kinds)
+                path = snapshot.folder / snapshot.shard(slot)["file"]
+                found = copy or SavedState(snapshot.step, source, path)
+                return self._sound.setdefault(snapshot.folder, found._replace(snapshot=snapshot))
+            self._skip(snapshot.step, why)
+            mark_unsound(snapshot.folder, why)
+        return None
+
+    def _skip(self, step: int, why: str) -> None:
+        if why not in self._damaged:
+            self._damaged.append(why)
+            warn_once(why, f"snapshot of step {step} skipped: {why}")
+            self._notify("failed", step, why, cause="restore")
+
+    def _same_in_memory(self, snapshot: SnapshotSet) -> SavedState | None:
+        """Return a sound copy with the bytes of this slot's shard, or that was compared with it."""
+        slot = self._identity.slot
+        shard = snapshot.shard(slot)
+        for copy in self._copies_of(range(snapshot.step, snapshot.step + 1)):
+            assert isinstance(copy.shard, memoryview)
+            if shard_matches(copy.shard, shard.get("compared", shard["digest"])):
+                return None if check_contents(snapshot, slot, copy.shard, values=True) else copy
+        return None
+
+    def _archived(self, limit: int) -> Iterator[SnapshotSet]:
+        """Download snapshots of the archive one by one, newest first."""
+        archive = Archive(self._identity.archive, self._identity.job)
+        try:
+            for step in archive.steps():
+                if step > limit:
+                    continue
+                self._folder.mkdir(parents=True, exist_ok=True)
+                name = tempfile.TemporaryDirectory(dir=self._folder, prefix=".download-")
+                try:
+                    yield archive.download(step, self._slots, Path(self.enter_context(name)))
+                except RestoreError as damage:
+                    self._skip(step, str(damage))
+        except (ArchiveError, OSError) as error:
+            raise RestoreError(f"there is no snapshot here, and no access to {error}") from None
+
+
+def _only_slot(identity: RankIdentity) -> int | None:
+    """Return the slot whose part of a MANIFEST this rank reads; None: it checks all of it."""
+    return identity.slot if identity.slot and has_process_group(identity.world) else None
+
+
+def _copies_in(files: Iterable[SharedFile], identity: RankIdentity) -> list[SavedState]:
+    """Return the copies that this run made in the last attempt that made any, newest first."""
+    found = []
+    for file in files:
+        with contextlib.suppress(OSError, ValueError, KeyError, RestoreError):
+            area = CopyArea.open(file)
+            for label in area.whole():
+                run = read_facts(area.view(label)).get("run")
+                if (
+                    label.attempt < identity.attempt
+                    and (run["number"] if run else 1) == identity.run
+                ):
+                    found.append(
+                        (label.attempt, SavedState(label.step, "memory", area.view(label)))
+                    )
+    last = max((attempt for attempt, _ in found), default=0)
+    return sorted((one for attempt, one in found if attempt == last), key=lambda one: -one.step)
+
+
+def newest_sound_step(identity: RankIdentity) -> int | None:
+    """Return the step of the newest sound snapshot, before there is a state to load it into.
+
+    For a single process, a copy that its launcher has kept counts too.
+
+    Collective, if there is a process group: then each rank reads its own shard only.
+    """
+    if identity.root is None:
+        return None
+    together = has_process_group(identity.world)
+
+    def is_sound(one: SnapshotSet) -> bool:
+        slots = range(one.manifest["world_size"])
+        return not why_unsound(one, [at for at in slots if at == identity.slot or not together])
+
+    sets = usable_sets(identity.root, identity.job, slot=_only_slot(identity)).sets
+    step = sys.maxsize
+    largest = None
+    while step != largest:
+        own = next((one.step for one in sets if one.step <= step and is_sound(one)), -1)
+        step, largest = extremes(own, identity.world)
+    if identity.world == 1 and identity.attempt > 1:
+        for copy in _copies_in([identity.copies], identity):
+            assert isinstance(copy.shard, memoryview)
+            if not why_not_finite(read_facts(copy.shard), copy.shard, moments=True):
+                step = max(step, copy.step)
+    if step < 0 and identity.archive:
+        own = max(Archive(identity.archive, identity.job).steps(), default=-1)
+        step, _ = extremes(own, identity.world)
+    return step if step >= 0 else None
+
+
+def has_process_group(world: int) -> bool:
+    """Return whether this rank can ask the others."""
+    import torch.distributed as dist
+
+    return bool(world > 1 and dist.is_available() and dist.is_initialized())
+
+
+def on_all_ranks(condition: bool, world: int) -> bool:
+    """Return whether a condition holds on every rank. Collective, if there is a process group."""
+    return bool(extremes(condition, world)[0])
+
+
+def extremes(value: int, world: int) -> tuple[int, int]:
+    """Return the lowest and the highest of all ranks' values."""
+    negated, largest = highest([-value, value], world)
+    return -negated, largest
+
+
+def highest(values: Sequence[int], world: int) -> list[int]:
+    """Return the highest of all ranks' values at each place."""
+    import torch
+    import torch.distributed as dist
+
+    if not has_process_group(world):
+        return list(values)
+    # Pairs such as `cpu:gloo,cuda:nccl`, also where the script has named no backend.
+    kinds = [one.partition(":")[0] for one in dist.get_backend_config().split(",")]
+    device = "cpu" if "cpu" in kinds else kinds[0]
+    negated = torch.tensor([-one for one in values], dtype=torch.int64, device=device)
+    dist.all_reduce(negated, op=dist.ReduceOp.MIN)
+    return [-int(one) for one in negated]

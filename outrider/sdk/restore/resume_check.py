@@ -1,0 +1,114 @@
+"""Check that a job continues where it stopped, after a sound snapshot was loaded.
+
+Sound bytes can still give another model: the code has changed, a part of the state was not
+attached, or an optimizer converted what it loaded. Three things are compared with what was
+recorded: the loaded tensors, the output for a fixed batch, and the first loss.
+"""
+
+import collections
+import contextlib
+import math
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from pathlib import Path
+from typing import Any, Final
+
+from outrider.sdk.state.randomness import RandomGenerators
+from outrider.sdk.state.state_check import samples
+from outrider.snapshots.shard import ShardLayout
+
+#: Relative difference that other kernels or another GPU may cause in 16-bit arithmetic.
+TOLERANCE: Final = 0.02
+#: Losses before a snapshot that are kept with it; fewer than half as many say nothing.
+_LOSSES: Final = 16
+#: How far the first loss may be above the highest of them: share of it, and times their range.
+_LOSS_SHARE: Final = 0.2
+_LOSS_RANGES: Final = 2.0
+
+
+def why_not_loaded(live: ShardLayout, saved: Mapping[str, Any]) -> str:
+    """Return which tensor of the job is not what the shard has; empty: all are."""
+    for placed in live.tensors:
+        before = saved.get(placed.name)
+        if before is None or before.numel() < 2:  # optimizers convert their counts
+            continue
+        if placed.tensor.dtype != before.dtype:
+            return f"{placed.name} was {before.dtype}, and is {placed.tensor.dtype} after loading"
+        if not samples(placed.tensor).cpu().nan_to_num().equal(samples(before).nan_to_num()):
+            return f"{placed.name} has other values after loading"
+    return ""
+
+
+def probe_output(
+    probe: Callable[[], Any], models: Iterable[Any], generators: RandomGenerators
+) -> list[float]:
+    """Return values of the output for the fixed batch; leave modes and generators as they are."""
+    import torch
+
+    modes = [(module, module.training) for model in models for module in model.modules()]
+    state = generators.save()
+    try:
+        for module, _ in modes:
+            module.training = False
+        with torch.no_grad():
+            output = probe()
+    finally:
+        for module, mode in modes:
+            module.training = mode
+        generators.load(state)
+    if output is None:  # a pipeline stage that is not the last
+        return []
+    local = output.to_local() if hasattr(output, "to_local") else torch.as_tensor(output)
+    return list(samples(local).nan_to_num(0.0, 0.0, 0.0).tolist())
+
+
+def why_other_output(found: Sequence[float], recorded: Sequence[float]) -> str:
+    """Return how two results of `probe_output` differ; empty: within the tolerance."""
+    if len(found) != len(recorded):
+        return "the output for the fixed batch has another size than was recorded"
+    share = math.dist(found, recorded) / (math.hypot(*recorded) or 1.0)
+    if share <= TOLERANCE:
+        return ""
+    return f"the output for the fixed batch differs by {share:.0%} from the recorded one"
+
+
+class LossCheck:
+    """The last losses of this rank, and what the first one after a restore should be."""
+
+    def __init__(self) -> None:
+        self.recent: collections.deque[float] = collections.deque(maxlen=_LOSSES)
+        self._step = -1
+        self._recorded: float | None = None
+
+    def expect(self, step: int, before: Iterable[float], record: Path | None) -> None:
+        """Prepare for the first step after a restore.
+
+        Args:
+            step: its number.
+            before: losses of the steps before it.
+            record: has its loss, if the job had run that step before it stopped.
+        """
+        self._step = step
+        self.recent.extend(before)
+        if record is not None:
+            with contextlib.suppress(OSError, ValueError):
+                self._recorded = float(record.read_text(encoding="ascii"))
+
+    def add(self, step: int, loss: float) -> str:
+        """Add the loss of a step; return why it does not fit the restored state, or nothing."""
+        why = self._compare(loss) if step == self._step else ""
+        if math.isfinite(loss):
+            self.recent.append(loss)
+        return why
+
+    def _compare(self, loss: float) -> str:
+        text = f"the loss of step {self._step} is {loss:.6g}"
+        if self._recorded is not None and math.isfinite(self._recorded):
+            same = math.isclose(loss, self._recorded, rel_tol=TOLERANCE, abs_tol=1e-6)
+            return "" if same else f"{text}, and was {self._recorded:.6g} before the restart"
+        if len(self.recent) < _LOSSES // 2:
+            return ""
+        low = min(self.recent)
+        high = max(self.recent)
+        if loss > high + max(_LOSS_SHARE * abs(high), _LOSS_RANGES * (high - low)):
+            return f"{text}, and was {low:.4g} to {high:.4g} in the steps before"
+        return ""

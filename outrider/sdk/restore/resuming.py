@@ -1,0 +1,267 @@
+"""The start of a run: load the saved state if it is this run's, check it, and say what is lost."""
+
+import contextlib
+import sys
+import time
+from collections.abc import Callable
+
+from outrider.protocol.area import SharedFile
+from outrider.sdk.log import info
+from outrider.sdk.restore.lost_steps import report_start
+from outrider.sdk.restore.own_state import find_own_state
+from outrider.sdk.restore.replays import ReplayOrder, Replays
+from outrider.sdk.restore.restoring import SavedState, StateFinder, on_all_ranks
+from outrider.sdk.restore.resume_check import (
+    LossCheck,
+    probe_output,
+    why_not_loaded,
+    why_other_output,
+)
+from outrider.sdk.save.recorder import Recorder
+from outrider.sdk.save.snapshotter import RankContext
+from outrider.sdk.state import run_identity
+from outrider.sdk.state.loop_state import LoopState
+from outrider.sdk.state.randomness import RandomGenerators
+from outrider.sdk.state.rank_states import RankStates, proof_of
+from outrider.sdk.state.training_state import TrainingState
+from outrider.sdk.watch.progress import Boundary
+from outrider.snapshots.errors import RestoreError, SnapshotError, StaleFenceError
+from outrider.snapshots.fence import raise_fence
+from outrider.snapshots.layout import job_folder, next_loss_name
+from outrider.snapshots.manifest import RankFacts, ShardFacts
+from outrider.snapshots.shard import ShardContents, lay_out, read_shard
+
+
+class Resumer:
+    """Restores one rank of a job that has a folder for snapshots.
+
+    Attributes:
+        was_finished: the run had been marked as finished.
+        replayed: the steps that this attempt runs again by the site's order; None: none.
+        skipped: first and last step of each run of steps that the job skips.
+    """
+
+    def __init__(
+        self,
+        context: RankContext,
+        state: TrainingState,
+        generators: RandomGenerators,
+        loop: LoopState,
+        states: RankStates,
+        recorder: Recorder,
+        losses: LossCheck,
+        report_mismatch: Callable[[str], None],
+    ) -> None:
+        self._context = context
+        self._identity = context.identity
+        self._state = state
+        self._generators = generators
+        self._loop = loop
+        self._states = states
+        self._recorder = recorder
+        self._losses = losses
+        self._report_mismatch = report_mismatch
+        self._reported = False
+        self.was_finished = False
+        self.replayed: range | None = None
+        self.skipped: list[tuple[int, int]] = []
+        #: The first step that went wrong, if the job goes back to before it.
+        self._wrong_step: int | None = None
+
+    def restore(
+        self,
+        facts: RankFacts | None,
+        previous: SharedFile,
+        steps: range,
+        order: ReplayOrder | None = None,
+    ) -> SavedState | None:
+        """Load the newest sound state if it is of one of these steps. Collective.
+
+        Args:
+            facts: of this rank; None: its state is not saved.
+            previous: the agent's copy area of the last attempt.
+            order: of a replay, if this rank's agent has one.
+
+        Raises:
+            RestoreError, StaleFenceError: see `Run.restore`.
+        """
+        identity = self._identity
+        assert identity.root is not None
+        began = time.monotonic()
+        if identity.run > 1 and identity.slot == 0:  # a scheduler knows the first run's folder only
+            with contextlib.suppress(OSError):
+                raise_fence(identity.root, identity.job, identity.fence)
+        replays = Replays(identity, job_folder(identity.root, identity.job), order)
+        with StateFinder(identity, facts, self._context.notify, previous) as finder:
+            try:
+                saved = self._find(finder, replays, steps)
+            except StaleFenceError as stale:
+                if identity.fence:
+                    raise
+                raise StaleFenceError(
+                    f"{stale}. It was started by `outrider run` or a scheduler before: start it "
+                    "so again, or set OUTRIDER_FENCE to that number if no rank of it is running"
+                ) from None
+            if saved is None or saved.step < steps.start:
+                self.report(steps.start, self._why_not_later(None, finder), together=True)
+                return None
+            verified = time.monotonic()
+            contents = read_shard(saved.shard)
+        assert facts is not None
+        self._check_run(contents.facts, facts)
+        self._load(saved, contents)
+        on_disk = saved.snapshot if saved.source != "archive" else None
+        if on_disk:
+            self._context.progress.restored_on_disk = saved.step
+        self._context.notify(
+            "restored",
+            saved.step,
+            source=saved.source,
+            fence=on_disk and on_disk.fence,
+            cause=on_disk and on_disk.manifest["cause"],
+            manifest=on_disk and str(on_disk.manifest_path),
+            verify_s=round(verified - began, 4),
+            load_s=round(time.monotonic() - verified, 4),
+        )
+        self._check_restored(saved, contents)
+        info(
+            f"restored step {saved.step} from {saved.source}"
+            + (f" ({on_disk.folder})" if on_disk else ""),
+            always=identity.slot == 0,
+        )
+        self.report(saved.step + 1, self._why_not_later(saved, finder), together=True)
+        self._loop.say_conditions()
+        owner = contents.facts.get("slot", identity.slot)
+        buffers = contents.facts.get("buffers", ())
+        has_own_bits = saved.snapshot and saved.snapshot.shard(identity.slot).get("compared")
+        has_statistics = any(one.endswith("running_mean") for one in buffers)
+        if owner != identity.slot and has_statistics and not has_own_bits:
+            self._loop.doubt(
+                f"all ranks have the same batch statistics: rank 0 takes those of rank {owner}, "
+                "which changes the model's output in evaluation"
+            )
+        return saved
+
+    def _find(self, finder: StateFinder, replays: Replays, steps: range) -> SavedState | None:
+        """Return the newest sound state, or the one that a replay goes back to. Collective."""
+        order = replays.order
+        # A caller that names its last step has prepared its data for that one.
+        if order is not None and (steps.stop > sys.maxsize or steps.stop <= order.first):
+            earliest = max(order.earliest, steps.start if steps.start else -1)
+            sound = range(earliest, min(order.first, steps.stop))
+            if finder.can_go_back(sound, order.fence):
+                saved = finder.find(sound.stop - 1)
+                step = -1 if saved is None else saved.step
+                replays.begin(step)
+                self._context.notify("gone_back", step)
+                self._wrong_step = order.first
+                self.replayed = None if order.skips else range(order.first, order.last + 1)
+                self.skipped = replays.skipped
+                return saved
+        if order is not None:
+            replays.decline()
+        saved = finder.find(steps.stop - 1)
+        if saved is not None or self._identity.attempt > 1:  # else this is a new run
+            self.skipped = replays.skipped
+        return saved
+
+    def report(self, next_step: int, why: str, *, together: bool = False) -> None:
+        """Say, once, how many steps are lost by beginning with this one."""
+        if not self._reported:
+            self._reported = True
+            self.was_finished = report_start(
+                self._identity, self._states, next_step, why, together=together
+            )
+
+    def _why_not_later(self, saved: SavedState | None, finder: StateFinder) -> str:
+        identity = self._identity
+        if why := self._context.copier.not_saved:
+            return f"its state is not saved, because {why}"
+        if self._wrong_step is not None:
+            return f"step {self._wrong_step} went wrong"
+        if finder.skipped:
+            return "a newer snapshot is damaged"
+        if saved and saved.source == "memory" and (not saved.snapshot or identity.world == 1):
+            return "no later step was copied before the fault"
+        if identity.world == 1 and not (identity.agent or identity.copies):
+            cause = "a single process keeps its last step only under `outrider run` or an agent"
+        else:
+            cause = "no snapshot was completed at the fault, and no copy in memory has a later step"
+        return f"{cause}; save_every_steps and save_every_seconds limit such a loss"
+
+    def _check_run(self, saved: ShardFacts, here: RankFacts) -> None:
+        """Refuse the state of another run, unless the user wants to continue it."""
+        identity = self._identity
+        assert identity.root is not None
+        is_comparable = "run" in saved and saved["slot"] == identity.slot
+        why = run_identity.differences(saved["run"], here["run"]) if is_comparable else ""
+        if on_all_ranks(not why, identity.world):
+            return
+        text = (
+            f"step {saved['step']} in {job_folder(identity.root, identity.job)} was saved by a run "
+            f"that differs from this start: {why or 'another rank says how'}"
+        )
+        variable = run_identity.CONTINUE_VARIABLE
+        if not run_identity.continues_any():
+            raise RestoreError(
+                f"{text}. For a new run, set OUTRIDER_JOB to another name. To continue that one, "
+                f"with its weights and learning rate, set {variable}=1"
+            )
+        info(
+            f"{text}. It is continued with its weights and learning rate, because of {variable}",
+            always=identity.slot == 0,
+        )
+
+    def _load(self, saved: SavedState, contents: ShardContents) -> None:
+        tree, facts, _ = contents
+        identity = self._identity
+        generators = self._generators
+        generators.adopt(facts["rng"])
+        # The shard may be that of a replica, which has other seeds.
+        seeds = saved.snapshot.manifest.get("seeds") if saved.snapshot else None
+        generators.seeds = dict(seeds[identity.slot] if seeds else facts.get("seeds", {}))
+        resume, own = find_own_state(identity, saved, contents, self._states, generators)
+        end = resume.end
+        small = end.get("small", {})
+        self._state.load(tree, resume.position, end["epoch"])
+        if facts.get("slot", identity.slot) != identity.slot:
+            self._state.load_small(small, small)
+        if self._loop.passes is None and not (generators.reseeds or self._loop.framework):
+            # A loader inside the script's own object draws a seed when it makes its iterator, which
+            # the first run did long before. torchdata makes it when asked for the position.
+            self._state.record_step_end()
+        if tree.get("rng"):  # format 1
+            generators.load(tree["rng"])
+            end["random"] = generators.capture()
+        if generators.reseeds:
+            generators.seed_all(saved.step + 1)
+        self._loop.resume(resume, facts)
+        progress = self._context.progress
+        progress.boundary = Boundary(saved.step, resume.position, end["epoch"], small, own)
+        progress.finished = saved.step
+        if own and saved.source != "archive":  # for the next start from this snapshot
+            proof = proof_of(facts.get("held", {}))
+            self._recorder.add(lambda: self._states.publish(saved.step, proof, own))
+
+    def _check_restored(self, saved: SavedState, contents: ShardContents) -> None:
+        """Compare the loaded state with what was recorded (`outrider.sdk.restore.resume_check`)."""
+        _, facts, tensors = contents
+        identity = self._identity
+        probe = self._context.options.probe
+        with contextlib.suppress(SnapshotError):  # parameters that are not listed yet
+            self._report_mismatch(why_not_loaded(lay_out(self._state.trained()), tensors))
+        is_own = facts.get("slot") == identity.slot  # a replica has other data, and so other losses
+        if is_own and saved.step + 1 != self._wrong_step:
+            found = saved.snapshot
+            record = found.folder / next_loss_name(identity.slot, found.fence) if found else None
+            self._losses.expect(saved.step + 1, facts.get("losses", ()), record)
+        if on_all_ranks(probe is not None and "probe" in facts, identity.world):
+            assert probe is not None
+            output = probe_output(probe, self._state.models.values(), self._generators)
+            why = why_other_output(output, facts["probe"]) if is_own else ""
+            self._report_mismatch(why)
+            if not on_all_ranks(not why, identity.world):
+                raise RestoreError(
+                    f"step {saved.step}: {why or 'another rank finds another output'}. If the "
+                    "model was changed on purpose, start once without `probe`"
+                )

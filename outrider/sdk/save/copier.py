@@ -1,0 +1,480 @@
+"""Copies of the training state in memory, beside the training or between two steps.
+
+A copy needs no collective, and no lock that the training thread would wait for. The motion mark is
+read before and after: if the optimizer changed the state meanwhile, the copy is made again. Both
+halves of the copy area hold complete copies most of the time. The half that is being written to
+disk is never overwritten, nor is the newest copy otherwise.
+"""
+
+import contextlib
+import json
+import sys
+import threading
+import time
+from collections.abc import Callable
+from dataclasses import replace
+from typing import Any, Final
+
+from outrider.protocol.area import EACH_STEP, CopyArea, Label
+from outrider.sdk.devices.device import CopyDevice
+from outrider.sdk.log import warn_once
+from outrider.sdk.save import launcher_area
+from outrider.sdk.save.device_steps import DeviceSteps, LeftBehind
+from outrider.sdk.state import small_objects
+from outrider.sdk.state.frozen import byte_tensor
+from outrider.sdk.state.host_values import HostValues
+from outrider.sdk.state.state_check import position_digest
+from outrider.sdk.state.training_state import TrainingState
+from outrider.sdk.watch.progress import Boundary, Progress
+from outrider.snapshots.errors import SnapshotError
+from outrider.snapshots.manifest import RankFacts, ShardFacts
+from outrider.snapshots.shard import ShardLayout, StateDict, copy_pairs, lay_out
+
+#: A longer data position is in the shard only, not in the MANIFEST, which operators read.
+_DATA_TEXT_MAX: Final = 4096
+#: Pause between two attempts while the optimizer runs: its step takes milliseconds.
+_CHANGING_PAUSE_SECONDS: Final = 0.002
+#: Attempts to copy a step that a device still holds, while the host goes on.
+_ATTEMPTS: Final = 8
+#: The training thread waits for a device for this time, and for that of some steps.
+_DEVICE_SECONDS: Final = 30.0
+_DEVICE_STEPS: Final = 8
+
+
+class AreaTooSmallError(SnapshotError):
+    """The state has grown beyond the capacity of the copy area."""
+
+
+class StateChangingError(SnapshotError):
+    """The training changes the state too often for a copy beside it."""
+
+
+class DoubtedStepError(SnapshotError):
+    """The step may come from an aborted collective. After a slow step that is no failure."""
+
+
+class Copier:
+    """Copies of one rank's state.
+
+    Args:
+        state: what is copied.
+        progress: gives the motion mark (odd: the state is changing) and the last step boundary.
+        device: how tensors are copied.
+        steps: which of them the device holds.
+        facts: describes this rank, for the entry beside a shard.
+        attempt: which start of the job.
+        launcher_file: the area that the launcher keeps, for use without an agent's; empty: none.
+
+    Attributes:
+        requested: cause of a copy that the training thread shall make at the end of its next step
+            by calling `make_requested`; empty: none.
+        not_saved: why this job's state is not saved; empty: it is.
+        same_area: while it is held, the area is not replaced. A label describes one area only.
+    """
+
+    def __init__(
+        self,
+        *,
+        state: TrainingState,
+        progress: Progress,
+        device: CopyDevice,
+        steps: DeviceSteps,
+        facts: Callable[[], RankFacts],
+        attempt: int,
+        launcher_file: str = "",
+    ) -> None:
+        self._launcher_file = launcher_file
+        self._state = state
+        self._progress = progress
+        self._device = device
+        self.steps = steps
+        self._facts = facts
+        self._attempt = attempt
+        self._area: CopyArea | None = None
+        self._lock = threading.Lock()
+        self.same_area = threading.Lock()
+        self._pinned: dict[int, int] = {}
+        #: By half: name, offset and version of the buffers in it, which need no new copy.
+        self._buffers: dict[int, set[tuple[str, int, int | None]]] = {}
+        self.requested = ""
+        self._request_done = threading.Event()
+        self.not_saved = ""
+
+    @property
+    def area(self) -> CopyArea | None:
+        return self._area
+
+    @property
+    def last_step(self) -> int:
+        """The newest step that a copy can have: the device's, where that runs behind the host."""
+        newest = None
+        with contextlib.suppress(SnapshotError):  # the attempt to copy says that it is broken
+            newest = self.steps.newest_trusted()
+        return self._progress.boundary.step if newest is None else newest
+
+    def patience_seconds(self) -> float:
+        """Return how long the training thread may wait for a device that perhaps hangs."""
+        return _DEVICE_SECONDS + _DEVICE_STEPS * max(self._progress.durations() or [0]) / 1e9
+
+    def stop(self, why: str) -> None:
+        """Save nothing from now on, and log the reason once. For any thread."""
+        if self.not_saved:
+            return
+        self.not_saved = why
+        self.drop()
+        warn_once(
+            "not saved",
+            f"this job is watched, not saved: {why}. "
+            "After a restart it begins from its own checkpoints, if it loads any",
+        )
+
+    def size_bytes(self) -> int:
+        """Return the size of a copy now.
+
+        Raises:
+            SnapshotError: the state cannot be saved.
+        """
+        return self._lay_out(self._progress.boundary).total_bytes
+
+    def required_bytes(self) -> int:
+        """Return the capacity to request from the agent for one copy.
+
+        Before the first step it includes the optimizer's future moments, and always some margin.
+        """
+        size = self.size_bytes()
+        if self._progress.boundary.step < 0:  # two moments of 4 bytes for each value
+            size += 8 * self._state.parameters_count()
+        return _with_margin(size)
+
+    def use_area(self, area: CopyArea) -> None:
+        """Write copies to this area from now on."""
+        try:
+            self._device.prepare(area)
+        except Exception as error:
+            warn_once("prepare", f"the copy area could not be prepared: {error!r}")
+        with self.same_area, self._lock:
+            self._area = self._without_earlier_run(area)
+            self._buffers = {}
+
+    def leave_area(self) -> None:
+        """Find another area for the next copy: the agent has no room for the state."""
+        with self.same_area, self._lock:
+            self._area = None
+            self._buffers = {}
+
+    def _without_earlier_run(self, area: CopyArea) -> CopyArea:
+        """Discard what another `attach` of this process has left in an area."""
+        for label in area.whole():
+            if label.attempt == self._attempt:
+                area.mark(Label(half=label.half))
+        return area
+
+    def copy(self, cause: str, *, seconds: float, queue_seconds: float = 0.0) -> Label:
+        """Return a complete copy of the last finished step, made now unless there is one.
+
+        Beside the training, that is the last step that the device has finished.
+
+        Args:
+            cause: for the label; at most 32 characters.
+            seconds: how long to try while the state is changing. 0, for the training thread: once.
+            queue_seconds: how much longer to wait for another thread's copy.
+
+        Raises:
+            SnapshotError: there is nothing to save yet, the state kept changing, or it cannot be
+                saved.
+        """
+        # Not under the lock: if the device hangs, the side thread has to copy the step before.
+        if not (
+            seconds or self.steps.wait_for(self._progress.boundary.step, self.patience_seconds())
+        ):
+            raise SnapshotError("the device has not finished the step")
+        deadline = time.monotonic() + seconds
+        if not self._lock.acquire(timeout=seconds + queue_seconds):
+            raise SnapshotError("another copy is being made")
+        try:
+            while True:
+                # A rank may hang in a collective of its optimizer, with a copy from before.
+                if (label := self.newest(self._progress.boundary.step)) is not None:
+                    return label
+                motion = self._progress.page.motion
+                if not motion & 1 and self.steps.settled():
+                    label = self._copy_once(cause, motion)
+                elif seconds and (left := self.steps.left_behind()) is not None:
+                    label = self._copy_left_behind(cause, left)
+                if label is not None:
+                    return label
+                if time.monotonic() >= deadline:
+                    raise StateChangingError(
+                        "the state kept changing, or the device lags behind: no copy was made"
+                    )
+                time.sleep(_CHANGING_PAUSE_SECONDS)
+        finally:
+            self._lock.release()
+
+    def copy_after_step(
+        self, step: int, cause: str, on_launched: Callable[[], None]
+    ) -> Label | None:
+        """Copy the state at the end of a step while the next one computes gradients.
+
+        Args:
+            step: which the device has finished.
+            cause: as for `copy`.
+            on_launched: called when the optimizer may change the state, after
+                `CopyDevice.order_after_copy`.
+
+        Returns:
+            The copy; None if the next optimizer came first.
+
+        Raises:
+            SnapshotError: the state cannot be saved.
+        """
+        with self._lock:
+            for _ in range(_ATTEMPTS):
+                motion = self._progress.page.motion
+                label = self.newest(step)
+                if label is None and not motion & 1 and self._progress.boundary.step == step:
+                    label = self._copy_once(cause, motion, on_launched)
+                elif label is None and (left := self.steps.left_behind()) is not None:
+                    if left.boundary.step != step:
+                        return None
+                    label = self._copy_left_behind(cause, left, outliving=True)
+                if label is not None and label.cause != cause and self._area is not None:
+                    label = replace(label, cause=cause)  # or `drop` would discard it
+                    self._area.mark(label)
+                if label is not None or not self.steps.holds(step):
+                    return label
+                time.sleep(_CHANGING_PAUSE_SECONDS)
+            return None
+
+    def request_copy(self, cause: str, *, seconds: float) -> Label | None:
+        """Let the training thread make a copy at the end of its step; wait for it.
+
+        For a state that is too large to be copied beside the training.
+
+        Args:
+            cause: as for `copy`.
+            seconds: how long to wait.
+
+        Returns:
+            The newest copy; None if the training thread did not come to the end of a step.
+        """
+        self._request_done.clear()
+        self.requested = cause
+        done = self._request_done.wait(seconds)
+        self.requested = ""
+        return self.newest() if done else None
+
+    def make_requested(self) -> None:
+        """Make the requested copy. For the training thread, at the end of a step."""
+        cause = self.requested
+        self.requested = ""
+        try:
+            self.copy(cause, seconds=0)
+        finally:
+            self._request_done.set()
+
+    def newest(self, step: int | None = None) -> Label | None:
+        """Return the newest complete copy of this attempt, or the one of a given step."""
+        area = self._area
+        labels = area.whole() if area else []
+        own = [one for one in labels if one.attempt == self._attempt and step in (None, one.step)]
+        return own[0] if own else None
+
+    def drop(self) -> None:
+        """Discard the copies, except those of each step and one that is being written to disk."""
+        area = self._area
+        for half in (0, 1):
+            if area and half not in self._pinned and area.label(half).cause != EACH_STEP:
+                area.mark(Label(half=half))
+
+    def pin(self, half: int) -> None:
+        """Protect a half from being overwritten."""
+        self._pinned[half] = self._pinned.get(half, 0) + 1
+
+    def unpin(self, half: int) -> None:
+        """Undo one `pin`."""
+        self._pinned[half] -= 1
+        if not self._pinned[half]:
+            del self._pinned[half]
+
+    def _copy_once(
+        self, cause: str, motion: int, on_launched: Callable[[], None] | None = None
+    ) -> Label | None:
+        """Return a complete copy; None if the state changed meanwhile."""
+        boundary = self._progress.boundary
+        if boundary.step < 0:
+            raise SnapshotError("no step is finished yet: nothing to save")
+        if (existing := self.newest(boundary.step)) is not None:
+            return existing
+        if not self.steps.settled():  # the host has ended another step since the caller looked
+            return None
+        self._check_trusted(boundary.step)
+        try:
+            layout = self._lay_out(boundary)
+        except RuntimeError:  # a dict grew during iteration: the optimizer made its first moments
+            return None
+        # Only a copy beside the training is useless in private memory; a snapshot's is written.
+        area = self._area_for(layout.total_bytes, outliving=on_launched is not None)
+        if self._progress.page.motion != motion:  # the older copy need not be given up for this
+            return None
+        label = self._begin(area, boundary.step, layout, cause)
+        half = label.half
+        versions = self._state.buffer_versions()
+        tensors = {(one.name, one.at, versions.get(one.name)): one for one in layout.tensors}
+        present = self._buffers.pop(half, ())
+        changed = tuple(one for key, one in tensors.items() if key not in present)
+        self._device.launch(
+            copy_pairs(replace(layout, tensors=changed), area.memory, area.start(half))
+        )
+        if on_launched is None:
+            self._device.finish()
+        is_untouched = self._progress.page.motion == motion
+        if on_launched is not None:
+            if is_untouched:
+                on_launched()
+            self._device.finish()  # also of a spoiled copy, whose bytes would land in the next
+        if not is_untouched:
+            return None
+        whole = self._complete(area, label)
+        self._buffers[half] = {key for key in tensors if key[0] in versions}
+        return whole
+
+    def _copy_left_behind(
+        self, cause: str, left: LeftBehind, *, outliving: bool = False
+    ) -> Label | None:
+        """Return a complete copy; None if the device has come to the next optimizer meanwhile."""
+        step = left.boundary.step
+        if (existing := self.newest(step)) is not None:
+            return existing
+        self._check_trusted(step)
+        try:
+            layout = self._lay_out(left.boundary._replace(version=None), left.values)
+        except RuntimeError:  # as in `_copy_once`
+            return None
+        area = self._area_for(layout.total_bytes, outliving=outliving)
+        if left.touched.is_reached():
+            return None
+        label = self._begin(area, step, layout, cause)
+        self._buffers.pop(label.half, None)  # their versions are the host's
+        self._device.launch(copy_pairs(layout, area.memory, area.start(label.half)))
+        self._device.finish()
+        return None if left.touched.is_reached() else self._complete(area, label)
+
+    def _begin(self, area: CopyArea, step: int, layout: ShardLayout, cause: str) -> Label:
+        label = Label(
+            half=self._free_half(area),
+            state="writing",
+            attempt=self._attempt,
+            step=step,
+            length=layout.total_bytes,
+            taken_ns=time.monotonic_ns(),
+            cause=cause,
+        )
+        area.mark(label)
+        return label
+
+    def _complete(self, area: CopyArea, label: Label) -> Label:
+        self._check_trusted(label.step)  # the stall may have come while the copy waited
+        whole = replace(label, state="whole")
+        area.mark(whole)
+        return whole
+
+    def _check_trusted(self, step: int) -> None:
+        if not self.steps.trusts(step):
+            raise DoubtedStepError(
+                "the last step ended after a stall or an error, perhaps by an aborted collective: "
+                "it is not saved until later steps have shown that the ranks still work together"
+            )
+
+    def check_groups(self) -> None:
+        """Note which steps a device has finished before any error of a collective."""
+        if self._device.first is not None:
+            with contextlib.suppress(SnapshotError):  # nothing is copied from a broken device
+                self.steps.check_groups()
+
+    def note_stall(self) -> None:
+        """Doubt the steps that a device ends from now on, in a job that has collectives."""
+        dist = sys.modules.get("torch.distributed")  # a script need not use torch
+        if dist is not None and dist.is_available() and dist.is_initialized():
+            with contextlib.suppress(SnapshotError):  # nothing is copied from a broken device
+                self.steps.note_stall(self._progress.in_flight)
+
+    def _area_for(self, size: int, *, outliving: bool) -> CopyArea:
+        area = self._area
+        if area is None:
+            # A second optimizer may make its moments later.
+            later = 8 * self._state.parameters_count() if len(self._state.optimizers) > 1 else 0
+            room = _with_margin(size + later)
+            if self._launcher_file:
+                try:
+                    area = launcher_area.open_area(
+                        self._launcher_file, size_bytes=size, room_bytes=room
+                    )
+                except SnapshotError:
+                    if outliving:
+                        raise
+            area = self._area = self._without_earlier_run(area or CopyArea.private(room))
+            self._device.prepare(area)
+        if size > area.room:
+            raise AreaTooSmallError(f"the state needs {size} bytes, the copy area has {area.room}")
+        return area
+
+    def _free_half(self, area: CopyArea) -> int:
+        spare = area.spare()
+        for half in (spare, 1 - spare):
+            if half not in self._pinned:
+                return half
+        raise SnapshotError("both copies are being written to disk")
+
+    def _lay_out(self, boundary: Boundary, earlier: HostValues | None = None) -> ShardLayout:
+        with self._device.reading():
+            tree = self._state.tree()
+        if earlier is not None:
+            earlier.put_into(tree)
+        tree["data"] = boundary.data
+        small_objects.put_into(tree, boundary.small)
+        tree["loop"] = {name: byte_tensor(one) for name, one in dict(boundary.parts).items()}
+        facts: ShardFacts = {
+            **self._facts(),  # type: ignore[typeddict-item]  # `loss` and `buffers` follow
+            "step": boundary.step,
+            "data": _short(boundary.data),
+            "position": position_digest(boundary.data),
+            "sampler_epoch": boundary.epoch,
+            "scheduler_step": _scheduler_step(tree),
+            "scaler": self._state.has_scaler,
+            "parameters": self._state.parameter_names,
+        }
+        if boundary.loss is not None:
+            facts["loss"] = boundary.loss
+        if boundary.losses:
+            facts["losses"] = list(boundary.losses)
+        if boundary.probe is not None:
+            facts["probe"] = boundary.probe
+        if buffers := self._state.buffer_names:
+            facts["buffers"] = buffers
+        if boundary.version and boundary.version != self._state.version():
+            facts["overwritten"] = True
+        if frozen := self._state.frozen_count():
+            facts["frozen"] = frozen
+        if fragments := self._state.fragments:
+            facts["fragments"] = fragments
+        return lay_out(tree, facts)
+
+
+def _with_margin(size: int) -> int:
+    """Leave room for what grows beside the tensors: data position, losses, fingerprints."""
+    return size + size // 16 + (1 << 20)
+
+
+def _scheduler_step(tree: StateDict) -> int | None:
+    """Return the step count of the first scheduler in a shard's tree, if it has one."""
+    state = next(iter(tree["scheduler"].values()), None)
+    return state.get("last_epoch") if isinstance(state, dict) else None
+
+
+def _short(data: Any) -> Any:
+    """Return the data's position if it is plain and short, else None."""
+    try:
+        return data if len(json.dumps(data)) <= _DATA_TEXT_MAX else None
+    except (TypeError, ValueError):
+        return None

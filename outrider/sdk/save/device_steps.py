@@ -1,0 +1,176 @@
+"""Which of the steps that the host has queued a device holds, and whether it can be trusted.
+
+With NCCL the host passes `optimizer.step()` while its device hangs in the all-reduce before it. Two
+marks in the device's stream tell what memory holds: one at the end of a step, and one before the
+next optimizer. Between them the state is that step's, whatever the host has done since.
+
+After an abort NCCL's kernels return, and the queued optimizer runs on partial sums. That looks like
+a step that took long. So a step that ends after a stall is doubted until a later one, which was
+queued after the device had moved again, has ended too: an aborted group refuses new collectives.
+An error of the network can cause an abort without a stall. PyTorch's watchdog records it before it
+aborts (`ProcessGroupNCCL::getError`), so a step that ends after that is never trusted.
+"""
+
+import collections
+import contextlib
+import math
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Any, Final, NamedTuple
+
+from outrider.sdk.devices.device import CopyDevice, Mark
+from outrider.sdk.state.host_values import HostValues, HostValuesReader
+from outrider.sdk.state.training_state import TrainingState
+from outrider.sdk.watch.progress import Boundary
+
+#: More steps than a launch queue holds, but for the smallest models.
+_STEPS_KEPT: Final = 8
+
+
+class LeftBehind(NamedTuple):
+    """A step that the host has left by queueing the next optimizer, which begins at `touched`."""
+
+    boundary: Boundary
+    touched: Mark
+    values: HostValues
+
+
+@dataclass(slots=True)
+class _Step:
+    number: int
+    ended: Mark
+    touched: Mark | None = None
+    left: LeftBehind | None = None
+
+
+@dataclass(slots=True)
+class _Doubt:
+    """Steps after `sound` are doubted. The stall lies no later than in step `in_flight`."""
+
+    sound: int
+    in_flight: int
+    has_moved: bool = False
+
+
+class DeviceSteps:
+    """The last steps in which the optimizer ran. On the CPU it records and doubts nothing.
+
+    Attributes:
+        can_be_left: the last step could be copied after the host had left it.
+    """
+
+    def __init__(self, device: CopyDevice, state: TrainingState) -> None:
+        self.device = device
+        self.can_be_left = False
+        self._reader = HostValuesReader(state)
+        self._steps: collections.deque[_Step] = collections.deque(maxlen=_STEPS_KEPT)
+        self._doubt: _Doubt | None = None
+        #: The newest step that was seen to have ended while no process group had an error.
+        self._before_errors = -1
+
+    # On the training thread.
+
+    def step_ended(self, number: int, ended: Mark) -> None:
+        """Note the end of a step that can be saved."""
+        self._steps.append(_Step(number, ended))
+        if (doubt := self._doubt) is not None:
+            if doubt.has_moved:
+                self._doubt = None
+            else:
+                doubt.has_moved = self._newest_ended() >= doubt.in_flight
+
+    def state_changes(self, boundary: Boundary) -> None:
+        """Mark that the optimizer's kernels follow; keep what it changes on the host at once."""
+        last = self._steps[-1] if self._steps else None
+        if last is None or last.touched is not None or last.number != boundary.step:
+            return
+        touched = self.device.mark()
+        if (values := self._reader.read()) is not None:
+            last.left = LeftBehind(boundary, touched, values)
+        last.touched = touched
+        self.can_be_left = values is not None
+
+    # For any thread. A sticky error of the device is raised as a SnapshotError.
+
+    def settled(self) -> bool:
+        """Return whether the device has finished the last step that the host has."""
+        return not self._steps or self._steps[-1].ended.has_passed()
+
+    def wait_for(self, number: int, seconds: float, unless: Callable[[], bool] = bool) -> bool:
+        """Return whether the device is past a step within `seconds`; see `Mark.wait`."""
+        step = self._find(number)
+        return step is None or step.ended.wait(seconds, unless)
+
+    def holds(self, number: int) -> bool:
+        """Return whether a step that the device has finished can still be copied."""
+        if (step := self._find(number)) is None:
+            return False
+        if step.touched is None:
+            return step is self._steps[-1]
+        return step.left is not None and not step.touched.is_reached()
+
+    def left_behind(self) -> LeftBehind | None:
+        """Return the step that the device holds untouched, although the host has left it."""
+        for step in reversed(self._steps.copy()):
+            if step.ended.has_passed():
+                left = step.left
+                return left if left is not None and not left.touched.is_reached() else None
+        return None
+
+    def free_seconds(self) -> float:
+        """Return the device's time between a recent step and the next optimizer; NaN: unknown."""
+        for step in reversed(self._steps.copy()):
+            if step.touched is not None and step.touched.has_passed():
+                return step.touched.seconds_since(step.ended)
+        return math.nan
+
+    def newest_trusted(self) -> int | None:
+        """Return the newest step that is finished and trusted; None: the host's last one."""
+        if not self._steps:
+            return None
+        self.check_groups()
+        doubt = self._doubt
+        return self._before_errors if doubt is None else min(self._before_errors, doubt.sound)
+
+    def check_groups(self) -> None:
+        """Accept the steps that have ended, unless a process group has an error. Call it often."""
+        newest = self._newest_ended()
+        if newest > self._before_errors and not _has_group_error(self.device.first):
+            self._before_errors = max(self._before_errors, newest)
+
+    def note_stall(self, in_flight: int | None) -> None:
+        """Doubt what ends from now on, if the device may be waiting for another rank.
+
+        Args:
+            in_flight: the step that the host is in; None: it is between two.
+        """
+        if not (steps := self._steps.copy()):
+            return
+        sound = self._newest_ended()
+        last = steps[-1].number if in_flight is None else in_flight
+        if last > sound:
+            doubt = self._doubt
+            self._doubt = _Doubt(sound if doubt is None else doubt.sound, last)
+
+    def trusts(self, number: int) -> bool:
+        """Return whether a step that the device has finished is known to be computed rightly."""
+        newest = self.newest_trusted()
+        return newest is None or number <= newest
+
+    def _find(self, number: int) -> _Step | None:
+        return next((one for one in self._steps.copy() if one.number == number), None)
+
+    def _newest_ended(self) -> int:
+        ended = (one.number for one in reversed(self._steps.copy()) if one.ended.has_passed())
+        return next(ended, self._before_errors)
+
+
+def _has_group_error(device: Any) -> bool:
+    import torch.distributed as dist
+
+    for group in list(dist.distributed_c10d._world.pg_map) if dist.is_available() else ():
+        # A group may have no backend for this device, and a backend need not keep its errors.
+        with contextlib.suppress(RuntimeError, AttributeError):
+            if group._get_backend(device).get_error().name != "SUCCESS":
+                return True
+    return False

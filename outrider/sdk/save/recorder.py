@@ -1,0 +1,82 @@
+"""Write a rank's small files to the shared folder, in a thread: the storage may hang."""
+
+import queue
+import threading
+import time
+from collections.abc import Callable
+from pathlib import Path
+from typing import Final
+
+from outrider.sdk.log import info
+from outrider.sdk.save.snapshotter import RankContext
+from outrider.snapshots.errors import SnapshotError
+from outrider.snapshots.fence import check_fence
+from outrider.snapshots.layout import job_folder
+from outrider.snapshots.run_record import RunRecord, write_record
+
+#: Interval at which slot 0 records the last finished step.
+RECORD_SECONDS: Final = 5.0
+#: Tasks that wait for storage that hangs; more are dropped.
+_TASKS_MAX: Final = 16
+
+
+class Recorder(threading.Thread):
+    """Does tasks in their order, and keeps the run's record (`outrider.snapshots.run_record`)."""
+
+    def __init__(self, context: RankContext, root: Path) -> None:
+        super().__init__(name="outrider-recorder", daemon=True)
+        self._identity = context.identity
+        self._root = root
+        self._progress = context.progress
+        self._copier = context.copier
+        self._tasks: queue.SimpleQueue[Callable[[], None] | None] = queue.SimpleQueue()
+        self._recorded: RunRecord | None = None
+        self._finished = False
+
+    def add(self, task: Callable[[], None]) -> None:
+        """Queue a task that writes to the shared folder."""
+        if self._tasks.qsize() < _TASKS_MAX:
+            self._tasks.put(task)
+
+    def record_now(self) -> None:
+        """Record the last finished step without waiting for the interval."""
+        self.add(self._record)
+
+    def end(self, *, finished: bool) -> None:
+        """End the thread after its tasks; `finished`: mark the run as finished."""
+        self._finished = finished
+        self._tasks.put(self._record)
+        self._tasks.put(None)
+
+    def run(self) -> None:
+        """Write until `end` is called."""
+        due = time.monotonic() + RECORD_SECONDS
+        while True:
+            try:
+                task = self._tasks.get(timeout=max(0.0, due - time.monotonic()))
+            except queue.Empty:
+                due = time.monotonic() + RECORD_SECONDS
+                if self._record_due() is None:
+                    continue
+                task = self._record
+            if task is None:
+                return
+            try:
+                check_fence(self._root, self._identity.job, self._identity.fence)
+                task()
+            except (OSError, SnapshotError) as error:  # the snapshots warn of such storage
+                info(f"a record of this rank was not written: {error}")
+
+    def _record_due(self) -> RunRecord | None:
+        progress = self._progress
+        record = RunRecord(
+            progress.finished if self._finished else progress.completed, self._finished
+        )
+        has_trained = progress.page.step >= 0 and not self._copier.not_saved
+        is_due = self._identity.slot == 0 and has_trained and record != self._recorded
+        return record if is_due else None
+
+    def _record(self) -> None:
+        if (record := self._record_due()) is not None:
+            write_record(job_folder(self._root, self._identity.job), record)
+            self._recorded = record

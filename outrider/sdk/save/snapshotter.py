@@ -1,0 +1,349 @@
+"""Emergency snapshots of a rank: on the agent's command, or at a failure.
+
+Each is a copy in memory (`copier`) that is then written to disk (`writer`). The agent is notified
+of the result, also of that of a periodic snapshot.
+"""
+
+import contextlib
+import time
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass
+from typing import Any, Final, NotRequired, Protocol, TypedDict
+
+from outrider.protocol.area import Label
+from outrider.protocol.cells import CommandCell
+from outrider.protocol.copy_wire import fetch_copy
+from outrider.sdk.log import info, warn_once
+from outrider.sdk.save.copier import Copier, DoubtedStepError, StateChangingError
+from outrider.sdk.save.writer import WriteRequest
+from outrider.sdk.save.writer_threads import SnapshotWriter, WriteResult
+from outrider.sdk.settings import RankIdentity, RunOptions
+from outrider.sdk.state.state_check import StateHolders
+from outrider.sdk.watch.progress import Progress
+from outrider.snapshots.errors import SnapshotError, StaleFenceError
+from outrider.snapshots.fence import check_fence
+from outrider.snapshots.publish import SnapshotSpec
+
+#: How long a copy is tried while the optimizer changes the state.
+_COPY_SECONDS: Final = 1.0
+#: Command number of a snapshot that the rank makes without a command.
+_NO_COMMAND: Final = -1
+#: Cause of the snapshot that a run writes when it ends.
+FINAL: Final = "final"
+#: Interval of the event `writing`.
+_REPORT_SECONDS: Final = 1.0
+
+
+class _Details(TypedDict):
+    """What the agent learns of an emergency or periodic snapshot beside its state."""
+
+    cause: str
+    incident: str | None
+    fence: int
+    seconds: NotRequired[float]
+
+
+class NotifySnapshot(Protocol):
+    """Notifies the agent of a snapshot's state."""
+
+    def __call__(
+        self, state: str, step: int | None, text: str | None = None, **data: Any
+    ) -> None: ...
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class RankContext:
+    """The parts of a run that the training thread and the threads beside it share.
+
+    Attributes:
+        holders: who holds the same state.
+        notify: notifies the agent of a snapshot's state, if there is one.
+    """
+
+    identity: RankIdentity
+    options: RunOptions
+    holders: StateHolders
+    progress: Progress
+    copier: Copier
+    writer: SnapshotWriter
+    notify: NotifySnapshot
+
+
+class Snapshotter:
+    """Copies and emergency snapshots of one rank, made by the side thread.
+
+    Args:
+        context: of the run.
+        on_periodic: called with the step of each periodic snapshot that is committed.
+
+    Attributes:
+        written: newest step that is known to be committed.
+        ordered_step: newest step that was written on a command.
+        superseded: why this rank must not write any more; empty: it may.
+    """
+
+    def __init__(self, context: RankContext, on_periodic: Callable[[int], None] | None) -> None:
+        self._on_periodic = on_periodic
+        self._context = context
+        self._identity = context.identity
+        self._limits = context.options.limits
+        self._notify = context.notify
+        self.written = -1
+        self.ordered_step = -1
+        self.superseded = ""
+        self._results: dict[int, bool] = {}
+        self._report_at = 0.0
+        self._unordered_until: float | None = None
+        #: The steps that `finish_unordered` began to write.
+        self._unordered_steps = range(0)
+
+    def copy(self, cause: str, incident: str = "") -> Label | None:
+        """Return a complete copy of the last finished step.
+
+        None: there is nothing to save, the step is doubted, or it failed and the agent knows.
+        """
+        if self._nothing_to_save():
+            return None
+        began = time.monotonic()
+        known = self._context.copier.newest()
+        try:
+            label = self._copy(cause)
+        except DoubtedStepError as doubt:  # a snapshot takes the copy that was made at the stall
+            info(f"no new copy of the state: {doubt}")
+            return None
+        except SnapshotError as error:
+            step = self._context.copier.last_step
+            self._notify("failed", step, str(error), cause=cause, incident=incident or None)
+            warn_once(f"copy {cause}", f"no copy of the state: {error}")
+            return None
+        if label != known:
+            seconds = round(time.monotonic() - began, 4)
+            self._notify(
+                "staged", label.step, cause=cause, incident=incident or None, seconds=seconds
+            )
+        return label
+
+    def write_ordered(self, command: CommandCell, now: float) -> bool:
+        """Begin the snapshot that the agent ordered; `result` returns what became of it."""
+        if self._nothing_to_save():
+            self._notify("skipped", None, fence=command.fence)  # or the restart would wait for it
+            return False
+        deadline = command.deadline_ns / 1e9 or now + self._limits.publish_seconds
+        label = None
+        if command.step in (None, self._context.copier.last_step):
+            label = self.copy("publish", command.incident)
+        label = label or self._context.copier.newest(command.step)
+        fence = command.fence or self._identity.fence
+        if label is None:
+            self._notify(
+                "failed",
+                command.step,
+                "no copy of that step",
+                incident=command.incident,
+                fence=fence,
+            )
+            return False
+        return self._start(
+            label,
+            fence=fence,
+            expected=command.ranks or range(self._identity.world),
+            step=None if fence > self._identity.fence else label.step,
+            deadline=deadline,
+            number=command.number,
+            incident=command.incident,
+        )
+
+    def write_unordered(self, now: float) -> bool:
+        """Begin a snapshot under the attempt's own fence: no command came in time."""
+        if self._nothing_to_save():
+            return False
+        label = self.copy("alone") or self._context.copier.newest()
+        if label is None:
+            return False
+        return self._start(
+            label,
+            fence=self._identity.fence,
+            expected=self._context.holders.own_and_others(),
+            step=label.step,
+            deadline=now + self._limits.publish_seconds,
+        )
+
+    def finish_unordered(self, now: float) -> bool:
+        """Save without a command; return True when it is done, failed or impossible.
+
+        Ranks with different states must save the same step, and each begins by its own clock. So
+        one that finishes its step in flight saves that too: the others cannot get further.
+        """
+        step = self._context.copier.last_step
+        steps = self._unordered_steps
+        if self._unordered_until is None:
+            self._unordered_until = now + 2 * self._limits.publish_seconds
+            self._unordered_steps = range(step, step + 1)
+            return self.written >= step or not self.write_unordered(now)
+        if self.written in steps:
+            return True
+        if self._context.writer.progressing():
+            self._unordered_until = max(self._unordered_until, now + self._limits.publish_seconds)
+        if step not in steps and len(self._context.holders.writers()) > 1:
+            self._unordered_steps = range(steps.start, step + 1)
+            self.write_unordered(now)
+        return now >= self._unordered_until or not self._context.writer.busy()
+
+    def check_superseded(self) -> None:
+        """Find out whether a newer attempt replaced this one while the process was frozen.
+
+        The rank then tries to save, and its fence is refused.
+        """
+        if self._identity.root is None:
+            return
+        try:
+            check_fence(self._identity.root, self._identity.job, self._identity.fence)
+        except StaleFenceError as stale:
+            if not self.write_unordered(time.monotonic()):
+                self.superseded = str(stale)
+        except SnapshotError as error:
+            warn_once("fence", str(error))
+
+    def collect(self) -> None:
+        """Handle the results of snapshots that were written."""
+        for result in self._context.writer.results():
+            self._handle(result)
+
+    def report_writing(self, now: float) -> None:
+        """Let launcher and site know of a snapshot that makes progress: they wait for it."""
+        for request in self._context.writer.progressing():
+            if request.number > 0 and now >= self._report_at:
+                self._report_at = now + _REPORT_SECONDS
+                self._notify(
+                    "writing",
+                    request.label.step,
+                    cause=request.cause,
+                    incident=request.incident or None,
+                    fence=request.spec.fence,
+                )
+
+    def result(self, number: int) -> bool | None:
+        """Return whether the snapshot of this command succeeded; None: not finished."""
+        return self._results.pop(number, None)
+
+    def _nothing_to_save(self) -> bool:
+        """Return whether a missing copy is not a failure: no new step, or a job not saved."""
+        has_new_step = self._context.copier.last_step > self._context.progress.restored_on_disk
+        return bool(self._context.copier.not_saved) or not has_new_step
+
+    def _copy(self, cause: str) -> Label:
+        copier = self._context.copier
+        found = self._context.holders.found
+        if found.copied and found.every > 1 and (label := copier.newest()) is not None:
+            # A lost rank has no copy of the last step, and another copy would replace an older one
+            # that the snapshot may need.
+            return label
+        try:
+            # Another thread may be copying the same step, and a large state takes seconds.
+            return copier.copy(
+                cause, seconds=_COPY_SECONDS, queue_seconds=copier.patience_seconds()
+            )
+        except StateChangingError:
+            label = copier.request_copy(cause, seconds=_COPY_SECONDS)
+            if label is None:
+                raise
+            return label
+
+    def _start(
+        self,
+        label: Label,
+        *,
+        fence: int,
+        expected: Iterable[int],
+        step: int | None,
+        deadline: float,
+        number: int = _NO_COMMAND,
+        incident: str = "",
+    ) -> bool:
+        """Begin to write a copy as an emergency snapshot; return whether it was begun."""
+        details: _Details = {
+            "cause": "emergency",
+            "incident": incident or None,
+            "fence": fence,
+        }
+        self._notify("begin", label.step, **details)
+        identity = self._identity
+        if identity.root is None:
+            why = "OUTRIDER_SNAPSHOTS is not set"
+        else:
+            spec = SnapshotSpec(
+                root=identity.root,
+                job=identity.job,
+                fence=fence,
+                world=identity.world,
+                expected=frozenset(expected),
+                step=step,
+                copied=bool(self._context.holders.found.copied),
+            )
+            request = WriteRequest(
+                label=label,
+                spec=spec,
+                slot=identity.slot,
+                cause="emergency",
+                incident=incident,
+                deadline=deadline,
+                patience_seconds=self._limits.patience_seconds,
+                stuck_seconds=self._limits.stuck_seconds,
+                keep=self._context.options.keep,
+                number=number,
+                has_replicas=len(self._context.holders.writers()) < identity.world,
+                fetch=self._fetch_held,
+            )
+            if self._context.writer.start(request):
+                self._report_at = time.monotonic() + _REPORT_SECONDS
+                return True
+            why = "earlier snapshots are still being written"
+        self._notify("failed", label.step, why, **details)
+        warn_once("emergency", f"snapshot of step {label.step} failed: {why}")
+        return False
+
+    def _fetch_held(self, step: int) -> memoryview | None:
+        """Return the copy of a step that this rank's node holds for its partner, if it does."""
+        found = self._context.holders.found
+        slot = self._identity.slot
+        if found.send_every and (home := found.homes.get(slot)):
+            with contextlib.suppress(OSError, ValueError):
+                steps = range(step, step + 1)
+                return fetch_copy(home, found.copies_key, self._identity.job, slot, steps)
+        return None
+
+    def _handle(self, result: WriteResult) -> None:
+        request = result.request
+        if request.cause == FINAL:
+            # The last rank to end completes it; a next start says so if steps are lost.
+            info(f"snapshot of the last step: {result.manifest or result.error}")
+            return
+        ordered = request.number > 0
+        details: _Details = {
+            "cause": request.cause,
+            "incident": request.incident or None,
+            "fence": request.spec.fence,
+            "seconds": round(result.seconds, 4),
+        }
+        if ordered:
+            self._results = {request.number: result.manifest is not None}
+        if result.manifest is not None:
+            step = int(result.manifest.parent.name.removeprefix("step-"))
+            self.written = max(self.written, step)
+            if ordered:
+                self.ordered_step = request.label.step
+            self._notify("committed", step, manifest=str(result.manifest), **details)
+            size = f"{request.label.length / 1e6:.1f} MB of this rank in {result.seconds:.2f} s"
+            info(f"snapshot of step {step} committed ({request.cause}): {size}")
+            if request.cause == "periodic" and self._on_periodic is not None:
+                self._on_periodic(step)
+            return
+        self._notify(
+            "failed", request.label.step, result.error, reason=result.reason or None, **details
+        )
+        warn_once(
+            f"write {request.cause}",
+            f"snapshot of step {request.label.step} failed: {result.error}",
+        )
+        if result.reason == "fenced" and request.spec.fence <= self._identity.fence:
+            self.superseded = result.error

@@ -1,0 +1,320 @@
+"""Write a rank's copies to the shared folder, and wait until the snapshot is complete."""
+
+import math
+import time
+from collections.abc import Callable, Collection
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Final
+
+from outrider.protocol.area import CopyArea, Label
+from outrider.sdk.settings import Limits
+from outrider.sdk.state.rank_states import RankStates
+from outrider.snapshots.commit_watch import GROWTH_SECONDS, CommitWatch
+from outrider.snapshots.digest import digest
+from outrider.snapshots.errors import (
+    DifferentStateError,
+    NotFiniteError,
+    SnapshotError,
+    UnknownReplicaError,
+)
+from outrider.snapshots.fence import check_fence
+from outrider.snapshots.layout import FORMAT_VERSION, shard_name, step_name, turn_name
+from outrider.snapshots.manifest import ShardEntry, to_json
+from outrider.snapshots.publish import (
+    SnapshotSpec,
+    why_skipped,
+    write_entry,
+    write_shard,
+)
+from outrider.snapshots.retention import prune
+from outrider.snapshots.shard import checksums, read_facts, read_header, readable_digest
+from outrider.snapshots.shard_digests import shard_digests
+from outrider.snapshots.soundness import check_changed, why_not_finite
+from outrider.snapshots.turns import Turn
+
+_POLL_SECONDS = 0.02
+#: Thousands of ranks may be reading the same file. The one that completes the snapshot looks ten
+#: times as often.
+_POLL_SECONDS_A_RANK = 0.00025
+_POLL_SECONDS_MAX = 0.5
+#: All shards are there, but it is not known yet whether one rank's state can replace another's.
+_REPLICA_POLL_SECONDS = 0.2
+#: The note of a rank that has written the shard for its replicas.
+_WRITTEN: Final = b"written"
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class WriteRequest:
+    """A copy to write.
+
+    Attributes:
+        deadline: monotonic seconds.
+        patience_seconds: how long to wait for ranks that do not write.
+        stuck_seconds: the deadline moves while a rank has made progress within this time.
+        keep: snapshots to keep.
+        number: of the agent's command; 0 or below: there was none.
+        has_replicas: other ranks may be about to write the same bits.
+        fetch: returns the copy of a step that the rank's node holds for sending, or None.
+    """
+
+    label: Label
+    spec: SnapshotSpec
+    slot: int
+    cause: str
+    incident: str = ""
+    deadline: float
+    patience_seconds: float
+    stuck_seconds: float = Limits().stuck_seconds
+    keep: int
+    number: int = 0
+    has_replicas: bool = False
+    fetch: Callable[[int], memoryview | None] | None = None
+
+
+class WriteProgress:
+    """Until when a write counts as making progress, its own or that of the ranks it waits for."""
+
+    def __init__(self, request: WriteRequest) -> None:
+        self.request = request
+        self.until = time.monotonic() + request.stuck_seconds
+        self._others: Collection[tuple[str, int]] = ()
+        self._others_until = 0.0
+
+    def advanced(self) -> None:
+        """Note progress of this rank's own shard."""
+        self.until = time.monotonic() + self.request.stuck_seconds
+
+    def written(self) -> None:
+        """Note that this rank has nothing more to write."""
+        self.until = self._others_until
+
+    def others_write(self, now: float, unfinished: Collection[tuple[str, int]]) -> bool:
+        """Return whether other ranks' shards, given with their sizes, are growing."""
+        if unfinished != self._others:
+            self._others = unfinished
+            self._others_until = now + self.request.stuck_seconds if unfinished else 0.0
+        self.until = self._others_until
+        return now < self.until
+
+
+def write(
+    area: CopyArea,
+    request: WriteRequest,
+    began: float,
+    *,
+    check: Callable[[ShardEntry, memoryview], None] | None = None,
+    progress: WriteProgress | None = None,
+) -> Path:
+    """Write a copy, and wait until the snapshot is complete.
+
+    The ranks may have finished steps k and k-1, and one that was lost has copies of these at most.
+    So the area's other copy is written too if its step is one that another rank has written.
+
+    Args:
+        area: has the copies.
+        request: which of them.
+        began: when, monotonic seconds.
+        check: raises SnapshotError for a state that must not be saved.
+        progress: for other threads to read.
+
+    Raises:
+        SnapshotError: a shard could not be written, or some were missing at the deadline.
+        OSError: the storage is full, read-only or unreachable.
+    """
+    progress = progress or WriteProgress(request)
+    spec = request.spec
+    shards = _Shards(area, check, progress)
+    shards.write(request.label)
+    # The other ranks may need as long for their shards.
+    deadline = time.monotonic() + request.deadline - began
+    half_time = max(0.0, request.deadline - began) / 2
+    patience_over = began + min(request.patience_seconds, half_time)
+    watch = CommitWatch(spec, request.label.step, request.cause)
+    try:
+        while True:
+            now = time.monotonic()
+            state = watch.poll(now, patience_over=now >= patience_over)
+            if state.manifest is not None:
+                _prune(request)
+                return state.manifest
+            if state.error is not None and not _may_pass(state.error, request):
+                raise state.error
+            if request.cause == "periodic" and (why := why_skipped(spec)):
+                raise SnapshotError(f"step {request.label.step}: {why}")
+            if request.cause == "emergency" and progress.others_write(now, state.unfinished):
+                deadline = max(deadline, now + 2 * GROWTH_SECONDS)
+            if now >= deadline:
+                watch.leave()
+                late = f"step {request.label.step}: not complete before the deadline"
+                raise state.error or SnapshotError(late)
+            if not shards.write_more(state.begun, now):
+                share = _POLL_SECONDS_A_RANK * spec.world / (10 if watch.looks_itself else 1)
+                pause = _REPLICA_POLL_SECONDS if state.error else _POLL_SECONDS
+                time.sleep(max(pause, min(_POLL_SECONDS_MAX, share)))
+    except OSError:
+        watch.leave()
+        raise
+
+
+def _may_pass(error: SnapshotError, request: WriteRequest) -> bool:
+    """Return whether a snapshot may still be completed: a lost rank's node may be writing."""
+    is_emergency = request.cause != "periodic"
+    return isinstance(error, UnknownReplicaError) or (
+        is_emergency and isinstance(error, DifferentStateError)
+    )
+
+
+class _Shards:
+    """Writes the copies of one rank, but for those whose bits another rank writes."""
+
+    def __init__(
+        self,
+        area: CopyArea,
+        check: Callable[[ShardEntry, memoryview], None] | None,
+        progress: WriteProgress,
+    ) -> None:
+        self._area = area
+        self._check = check
+        self._progress = progress
+        self._request = progress.request
+        self._steps: set[int] = set()
+        self._asked: set[int] = set()
+        #: Copies that are left to another rank for as long as it makes progress.
+        self._left: dict[Label, tuple[ShardEntry, Turn]] = {}
+
+    def write(self, label: Label) -> None:
+        """Write a copy, or its entry alone."""
+        request = self._request
+        spec = request.spec
+        self._steps.add(label.step)
+        with self._area.view(label) as data:
+            entry = self._checked_entry(data)
+            turn = None
+            if request.has_replicas and entry["same_as"]:
+                name = turn_name(entry["same_as"].partition(":")[2], spec.fence)
+                turn = Turn(spec.folder / step_name(label.step) / name)
+                check_fence(spec.root, spec.job, spec.fence)
+            if turn and not turn.take(time.monotonic()) and _is_published(entry, data, spec):
+                write_entry(spec, entry | {"file": ""})
+                self._left[label] = entry, turn
+            else:
+                self._write_shard(entry, data, turn)
+        self._progress.written()
+
+    def write_more(self, begun: Collection[int], now: float) -> bool:
+        """Write a step that other ranks have begun, or one whose writer has stopped, if any."""
+        for label in self._area.whole():
+            if label in self._left:
+                entry, turn = self._left[label]
+                if turn.note != _WRITTEN and turn.take(now):
+                    del self._left[label]
+                    with self._area.view(label) as data:
+                        self._write_shard(entry, data, turn)
+                    self._progress.written()
+                    return True
+            is_wanted = label.step in begun and label.step not in self._steps
+            if is_wanted and label.attempt == self._request.label.attempt:
+                self.write(label)
+                return True
+        # A lost node's partner has only the steps that were sent.
+        for step in sorted(set(begun) - self._steps - self._asked, reverse=True):
+            self._asked.add(step)
+            if self._request.fetch and (held := self._request.fetch(step)) is not None:
+                self._write_shard(self._checked_entry(held), held, None)
+                self._progress.written()
+                return True
+        return False
+
+    def _checked_entry(self, data: memoryview) -> ShardEntry:
+        # Hashing and checking cannot hang, and take seconds for each GB.
+        self._progress.until = math.inf
+        entry = _entry(data, self._request)
+        if self._check is not None:
+            self._check(entry, data)
+        self._progress.advanced()
+        check_changed(self._request.spec.folder, entry)
+        return entry
+
+    def _write_shard(self, entry: ShardEntry, data: memoryview, turn: Turn | None) -> None:
+        def advanced() -> None:
+            self._progress.advanced()
+            if turn is not None:
+                turn.advance()
+
+        try:
+            advanced()
+            write_shard(self._request.spec, entry, data, advanced)
+        except OSError:
+            if turn is not None:
+                turn.give_up()
+            raise
+        if turn is not None:
+            turn.advance(_WRITTEN)
+
+
+def _is_published(entry: ShardEntry, data: memoryview, spec: SnapshotSpec) -> bool:
+    """Return whether the shared folder has all that a shard has of its rank's own state."""
+    tensors, _, start = read_header(data, "copy")
+    own = {
+        name.removeprefix("loop/"): data[start:][slice(*one["data_offsets"])].tobytes()
+        for name, one in tensors.items()
+        if name.startswith("loop/")
+    }
+    kept = RankStates(spec.folder, entry["slot"]).published(entry["step"], entry.get("held", {}))
+    return "end" in own and own.items() <= kept.items()
+
+
+def check_finite(entry: ShardEntry, data: memoryview) -> None:
+    """Refuse a state with NaN or infinity: it would replace a sound snapshot.
+
+    Raises:
+        NotFiniteError: the step's loss or a parameter is not a finite number.
+    """
+    if why := why_not_finite(entry, data):
+        raise NotFiniteError(f"{why}: older snapshots are kept instead")
+
+
+def _prune(request: WriteRequest) -> None:
+    """Remove old snapshots, in one of the ranks that write.
+
+    What cannot be removed now is removed after the next one.
+    """
+    if request.slot != min(request.spec.expected, default=request.slot):
+        return
+    try:
+        spec = request.spec
+        prune(spec.root, spec.job, spec.fence, keep=request.keep, step=request.label.step)
+    except (OSError, SnapshotError):
+        return
+
+
+def _entry(data: memoryview, request: WriteRequest) -> ShardEntry:
+    facts = read_facts(data)
+    facts.pop("parameters", None)  # only programs that read the shard need the names
+    facts.pop("fragments", None)
+    facts.pop("takes_any_rng", None)
+    kind = readable_digest(data)
+    # The agent also writes copies of the last release's SDK, whose ranks then read the entry.
+    digests = shard_digests(data, kind) if "run" in facts else None
+    same = [
+        digests and digests.state,
+        *map(facts.get, ("held", "position", "overwritten", "frozen")),
+    ]
+    return {
+        **facts,
+        "same_as": digest(memoryview(to_json(same)), kind) if digests else "",
+        "format": FORMAT_VERSION if digests else 1,
+        "job": request.spec.job,
+        "fence": request.spec.fence,
+        "cause": request.cause,
+        "incident": request.incident,
+        "slot": request.slot,
+        "file": shard_name(request.slot, request.spec.fence),
+        "bytes": len(data),
+        "digest": digests.whole if digests else digest(data, kind),
+        "checksums": digests.checksums
+        if digests
+        else checksums(data, ("model/", "masters/", "optimizer/"), kind),
+        "wall_time": time.time(),
+    }

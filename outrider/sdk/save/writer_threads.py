@@ -1,0 +1,206 @@
+"""Write copies to disk, in threads of their own.
+
+Storage that hangs then stops neither the training nor the side thread.
+"""
+
+import collections
+import threading
+import time
+from collections.abc import Callable
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Final, Literal
+
+from outrider.protocol import launcher_notes
+from outrider.protocol.area import EACH_STEP, CopyArea, Label
+from outrider.sdk.save.copier import Copier
+from outrider.sdk.save.writer import WriteProgress, WriteRequest, check_finite, write
+from outrider.snapshots.errors import (
+    DifferentStateError,
+    NotFiniteError,
+    SnapshotError,
+    StaleFenceError,
+)
+from outrider.snapshots.layout import step_name
+from outrider.snapshots.manifest import ShardEntry
+
+#: One periodic snapshot that hangs in storage, and an emergency snapshot beside it.
+_THREADS_MAX = 2
+_POLL_SECONDS = 0.02
+
+Reason = Literal["", "fenced", "different_state", "not_finite"]
+_NO_REASON: Final[Reason] = ""
+_REASONS: Final[dict[type[SnapshotError], Reason]] = {
+    StaleFenceError: "fenced",
+    DifferentStateError: "different_state",
+    NotFiniteError: "not_finite",
+}
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class WriteResult:
+    """Result of a request: the MANIFEST of the committed snapshot, or an error.
+
+    Attributes:
+        reason: `fenced` (a newer attempt has replaced this one), `different_state` (the ranks do
+            not hold the same state, so none can replace another), `not_finite` (a loss or a
+            parameter is NaN or infinite), or empty: storage or time.
+    """
+
+    request: WriteRequest
+    seconds: float
+    manifest: Path | None = None
+    error: str = ""
+    reason: Reason = ""
+
+
+class SnapshotWriter:
+    """Starts requests and collects results.
+
+    Called by the side thread and, to start a periodic snapshot, by the training thread.
+
+    Attributes:
+        last_seconds: how long the last periodic snapshot took until it was committed; 0: none was.
+    """
+
+    def __init__(
+        self, copier: Copier, before_emergency: Callable[[int], None] = lambda _: None
+    ) -> None:
+        self._copier = copier
+        self._before_emergency = before_emergency
+        self._progress: dict[threading.Thread, WriteProgress] = {}
+        self._threads: list[threading.Thread] = []
+        self._results: collections.deque[WriteResult] = collections.deque(maxlen=64)
+        #: Threads that copy or scan memory with torch, or are about to.
+        self._computing: set[threading.Thread] = set()
+        self._note_at = 0.0
+        self._committed = ""
+        self.last_seconds = 0.0
+
+    def busy(self) -> bool:
+        """Return whether a copy is being written now."""
+        return any(thread.is_alive() for thread in self._threads)
+
+    def progressing(self) -> list[WriteRequest]:
+        """Return the requests that are being written and make progress; tell the launcher."""
+        now = time.monotonic()
+        found = [one.request for one in list(self._progress.values()) if now < one.until]
+        if found and now >= self._note_at:
+            self._note_at = now + launcher_notes.WRITING_SECONDS / 2
+            launcher_notes.note_writing()
+        return found
+
+    def join(self, thread: threading.Thread, seconds: float) -> None:
+        """Wait for a thread, until no write has made progress for `seconds`."""
+        deadline = time.monotonic() + seconds
+        while thread.is_alive() and time.monotonic() < deadline:
+            thread.join(_POLL_SECONDS)
+            if self.progressing():
+                deadline = time.monotonic() + max(seconds, 2 * _POLL_SECONDS)
+
+    def join_all(self, seconds: float) -> None:
+        """Wait for all writes, as `join` does."""
+        for thread in list(self._threads):
+            self.join(thread, seconds)
+
+    def has_committed(self, step: int) -> bool:
+        """Return whether the last snapshot that this rank saw complete is of this step."""
+        return self._committed == step_name(step)
+
+    def wait(self, deadline: float | None = None) -> None:
+        """Wait for all writes, until `deadline` in monotonic seconds at most."""
+        for thread in list(self._threads):
+            thread.join(None if deadline is None else max(0.0, deadline - time.monotonic()))
+
+    def wait_for_torch(self) -> None:
+        """Wait until the threads have only storage left to wait for.
+
+        One that is inside torch when the interpreter ends aborts the process.
+        """
+        while any(one.is_alive() for one in list(self._computing)):
+            time.sleep(_POLL_SECONDS)
+
+    def _check(self, entry: ShardEntry, data: memoryview) -> None:
+        check_finite(entry, data)
+        self._computing.discard(threading.current_thread())
+
+    def start(self, request: WriteRequest) -> bool:
+        """Begin to write a copy; return False if too many writes hang already."""
+        area = self._copier.area
+        if area is None or sum(one.is_alive() for one in self._threads) >= _THREADS_MAX:
+            return False
+        self._copier.pin(request.label.half)
+        thread = threading.Thread(
+            target=self._run, args=(area, request), name="outrider-publish", daemon=True
+        )
+        self._computing.add(thread)
+        thread.start()
+        self._threads = [*filter(threading.Thread.is_alive, self._threads), thread]
+        return True
+
+    def write_here(self, request: WriteRequest) -> None:
+        """Write a copy in the calling thread: an interpreter that is ending starts no new one."""
+        if (area := self._copier.area) is not None:
+            self._copier.pin(request.label.half)
+            self._computing.add(threading.current_thread())
+            self._run(area, request)
+
+    def results(self) -> list[WriteResult]:
+        """Return the results since the last call."""
+        found = []
+        while self._results:
+            found.append(self._results.popleft())
+        return found
+
+    def _run(self, area: CopyArea, request: WriteRequest) -> None:
+        began = time.monotonic()
+        manifest = None
+        error = ""
+        reason = _NO_REASON
+        pinned = True
+        progress = self._progress[threading.current_thread()] = WriteProgress(request)
+        try:
+            if request.cause == "emergency":
+                self._before_emergency(request.label.step)
+            if request.cause == "periodic" and request.label.cause == EACH_STEP:
+                # Both halves are needed for the next steps, however long the storage takes.
+                area = _private_copy(area, request.label)
+                self._copier.unpin(request.label.half)
+                pinned = False
+            manifest = write(area, request, began, check=self._check, progress=progress)
+        except SnapshotError as refused:
+            error = str(refused)
+            reason = next(
+                (name for kind, name in _REASONS.items() if isinstance(refused, kind)), _NO_REASON
+            )
+        except OSError as trouble:
+            error = f"{trouble.filename or request.spec.folder}: {trouble.strerror}"
+        except Exception as bug:  # monitoring must not stop the training
+            error = repr(bug)
+        finally:
+            del self._progress[threading.current_thread()]
+            self._computing.discard(threading.current_thread())
+            if pinned:
+                self._copier.unpin(request.label.half)
+        seconds = time.monotonic() - began
+        if manifest is not None:
+            self._committed = manifest.parent.name
+        if manifest is not None and request.cause == "periodic":
+            self.last_seconds = seconds
+        self._results.append(
+            WriteResult(
+                request=request, seconds=seconds, manifest=manifest, error=error, reason=reason
+            )
+        )
+
+
+def _private_copy(area: CopyArea, label: Label) -> CopyArea:
+    """Return an area with this copy alone. torch copies without the interpreter's lock."""
+    import torch
+
+    private = CopyArea.private(label.length)
+    target, source = (
+        torch.frombuffer(one.view(label), dtype=torch.uint8) for one in (private, area)
+    )
+    target.copy_(source)
+    return private

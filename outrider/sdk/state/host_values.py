@@ -1,0 +1,111 @@
+"""The part of a GPU job's state that is in the host's memory, such as Adam's counts of steps.
+
+The host changes it when it queues an optimizer, and the device its part only when that runs. A copy
+of a step that the host has left therefore needs these values as they were.
+"""
+
+from collections.abc import Mapping, Sequence
+from typing import Any, NamedTuple
+
+from outrider.sdk.state.optimizers import AttachedOptimizer
+from outrider.sdk.state.training_state import TrainingState
+from outrider.snapshots.shard import StateDict
+
+
+class _Places(NamedTuple):
+    """Where the values are.
+
+    Attributes:
+        tensors: of one number each, by their type.
+        plain: a parameter's state in an optimizer, and the key of a Python value in it.
+        states: by `id`, all states of parameters.
+    """
+
+    tensors: Sequence[Sequence[Any]]
+    plain: Sequence[tuple[StateDict, str]]
+    states: Mapping[int, StateDict]
+
+
+class HostValues(NamedTuple):
+    """The values at one moment. `groups`: the settings of each optimizer's parameter groups."""
+
+    places: _Places
+    tensors: Sequence[Any]
+    plain: Sequence[Any]
+    groups: Mapping[str, Sequence[StateDict]]
+
+    def put_into(self, tree: StateDict) -> None:
+        """Set a tree of `TrainingState` back to that moment; the job's objects stay as they are."""
+        earlier = {
+            id(live): one
+            for found, stacked in zip(self.places.tensors, self.tensors, strict=True)
+            for live, one in zip(found, stacked, strict=True)
+        }
+        plain: dict[int, StateDict] = {}
+        for (state, key), one in zip(self.places.plain, self.plain, strict=True):
+            plain.setdefault(id(state), {})[key] = one
+
+        def before(table: StateDict) -> StateDict:
+            return {key: earlier.get(id(one), one) for key, one in table.items()}
+
+        for kind in ("model", "extra"):
+            tree[kind] = {name: before(table) for name, table in tree[kind].items()}
+        for name, optimizer in tree["optimizer"].items():
+            optimizer["state"] = {
+                index: before(state) | plain.get(id(state), {})
+                for index, state in optimizer["state"].items()
+                if id(state) in self.places.states  # others were made by a later step
+            }
+            for group, settings in zip(optimizer["param_groups"], self.groups[name], strict=False):
+                group.update(settings, params=group["params"])
+
+
+class HostValuesReader:
+    """Reads them on the training thread. Where they are is searched when the state has grown."""
+
+    def __init__(self, state: TrainingState) -> None:
+        self._state = state
+        self._sizes: list[tuple[int, int]] | None = None
+        self._places: _Places | None = None
+
+    def read(self) -> HostValues | None:
+        """Return the present values; None: the host holds more of the state than single numbers."""
+        import torch
+
+        optimizers = self._state.optimizers
+        states = [getattr(one.inner, "state", ()) for one in optimizers.values()]
+        if (sizes := [(id(one), len(one)) for one in states]) != self._sizes:
+            self._sizes = sizes
+            self._places = self._search()
+        if (places := self._places) is None:
+            return None
+        return HostValues(
+            places,
+            [torch.stack(list(found)) for found in places.tensors],
+            [state[key] for state, key in places.plain],
+            {name: list(map(dict, one.inner.param_groups)) for name, one in optimizers.items()},
+        )
+
+    def _search(self) -> _Places | None:
+        import torch
+
+        optimizers = self._state.optimizers.values()
+        tables = self._state.module_tensors()
+        if tables is None or not all(
+            type(one) is AttachedOptimizer
+            and type(one.inner).state_dict is torch.optim.Optimizer.state_dict
+            for one in optimizers
+        ):
+            return None
+        states = [state for one in optimizers for state in one.inner.state.values()]
+        tensors: dict[Any, list[Any]] = {}
+        plain = []
+        for table in (*tables, *states):
+            for key, one in table.items():
+                if isinstance(one, int | float | None):
+                    plain.append((table, key))
+                elif not isinstance(one, torch.Tensor) or (one.is_cpu and one.dim()):
+                    return None
+                elif one.is_cpu:
+                    tensors.setdefault(one.dtype, []).append(one)
+        return _Places(list(tensors.values()), plain, {id(one): one for one in states})

@@ -1,0 +1,496 @@
+"""A rank's small state around the end of each step, and its way back after a restart.
+
+Parameters change inside a step. Generators, schedulers and counters also change between two, in
+code that a restarted script skips (an evaluation after the step) or runs once more (the head of an
+epoch). So they are recorded at up to three moments, and set again when the script gets there:
+
+- `end`: of the step, with the data position.
+- `next`: when the script asks for the next batch or begins the next step, whichever comes first.
+- `pass`: when it begins a new pass over the data before that step.
+"""
+
+import contextlib
+from collections.abc import Callable, Iterator
+from typing import Any, Final, NamedTuple, TypedDict
+
+from outrider.sdk.log import info, warn_once
+from outrider.sdk.state import loader_hooks
+from outrider.sdk.state.fetched_ahead import FetchedAhead, Place
+from outrider.sdk.state.frozen import NotSmallError, freeze, freeze_plain, thaw
+from outrider.sdk.state.passes import OrderOnly, Passes
+from outrider.sdk.state.randomness import RandomGenerators, RandomState
+from outrider.sdk.state.rank_states import Parts, RankStates
+from outrider.sdk.state.resume_conditions import open_conditions
+from outrider.sdk.state.run_identity import CONTINUE_VARIABLE
+from outrider.sdk.state.sample_order import Order
+from outrider.sdk.state.small_objects import SmallValues
+from outrider.sdk.state.training_state import TrainingState
+from outrider.snapshots.manifest import ShardFacts
+
+#: A longer data position is in the shard only.
+_POSITION_BYTES_MAX: Final = 1 << 17
+_UNCHANGED: Final = {at: freeze((at, {}, {})) for at in ("fetch", "step", "pass")}
+
+
+class End(TypedDict, total=False):
+    """The part `end`. A snapshot of format 1 has none.
+
+    Attributes:
+        position, epoch: of the data, before the batches that were fetched ahead.
+        counted_epoch, epoch_count: what `Run.epochs` has yielded last, and what it was asked for.
+        orders: of the current pass of each loader.
+        ahead: the generators before each batch that was fetched ahead.
+        fetches: the arguments of `FetchedAhead`.
+    """
+
+    random: RandomState
+    small: SmallValues
+    position: bytes
+    epoch: int | None
+    counted_epoch: int | None
+    epoch_count: int | None
+    orders: list[Order]
+    passes: int
+    peeks: int
+    leaves_passes: bool
+    ahead: list[RandomState]
+    fetches: tuple[int | None, int, bool]
+
+
+class Moment(NamedTuple):
+    """The part `next` or `pass`: what has changed since the end. `at`: `fetch`, `step`, `pass`."""
+
+    at: str
+    random: RandomState
+    small: SmallValues
+
+
+class StepEnd(NamedTuple):
+    """What a copy of a step needs. `parts` gets the later ones as they are recorded."""
+
+    position: Any
+    epoch: int | None
+    small: SmallValues
+    parts: Parts
+
+
+class Resume(NamedTuple):
+    """What was recorded around the restored step.
+
+    Attributes:
+        moments: by part, those that all ranks have.
+        knows_random: every rank has its own generators in `next`.
+    """
+
+    step: int
+    position: Any
+    end: End
+    moments: dict[str, Moment]
+    knows_random: bool
+
+
+def read_moments(parts: Parts) -> dict[str, Moment]:
+    """Return the parts other than `end`. Raises ValueError."""
+    return {name: Moment(*thaw(one)) for name, one in parts.items() if name != "end"}
+
+
+class LoopState:
+    """Records the small state on the training thread, and sets it again.
+
+    Args:
+        states: where it is kept; None: nothing is saved, and nothing recorded.
+        speaks: this rank says when a resume is not exact.
+
+    Attributes:
+        framework: the loop is a framework's, which goes to the saved batch by itself.
+        repeats_gap: the framework runs again what followed the saved step.
+        counted_epoch: what `Run.epochs` has yielded last.
+        orders: of the passes of a framework whose loader is not observed.
+    """
+
+    def __init__(
+        self,
+        state: TrainingState,
+        generators: RandomGenerators,
+        states: RankStates | None,
+        *,
+        speaks: bool,
+    ) -> None:
+        self._state = state
+        self._generators = generators
+        self._states = states
+        self._speaks = speaks
+        self.framework = False
+        self.repeats_gap = False
+        self.counted_epoch: int | None = None
+        self.orders: list[Order] = []
+        self.passes: Passes | None = None
+        self._observers: list[OrderOnly] = []
+        if states is not None and loader_hooks.can_observe(state.data):
+            self.passes = Passes(state.data, state.sampler, generators, self)
+            self._observers.append(self.passes)
+        self._end: End = {}
+        #: The parts of the last step, while later ones may be added.
+        self._parts: Parts | None = None
+        self._step = -1
+        self._proof = b""
+        self._keeps_position = True
+        self._resume: Resume | None = None
+        self._scheduler_step: int | None = None
+        self._is_back = False
+        self._epoch_count: int | None = None
+        #: The small objects before the head of the saved epoch ran a second time.
+        self._before_head: SmallValues | None = None
+        #: What the restored shard says of its state, until the first step begins.
+        self._restored: ShardFacts | None = None
+
+    @property
+    def generators(self) -> RandomGenerators:
+        """All random generators of this rank."""
+        return self._generators
+
+    def epoch_begins(self, *, continues: bool) -> None:
+        """Keep or repeat what a framework draws as the order of an epoch; it does so next.
+
+        Args:
+            continues: it skips the batches that were trained on before a restart.
+        """
+        if self._states is None:
+            return
+        if self._resume is not None and continues:
+            for order in self.orders:
+                self._generators.apply(order["loader"])
+            return
+        self.pass_begins()
+        self.orders = [{"loader": self._generators.capture()}]
+
+    def observe(self, observer: OrderOnly) -> None:
+        """Keep the order of a framework's loader."""
+        observer.loop = self
+        if observer.generators is not self._generators:
+            self._generators.of_loaders = observer.generators.of_loaders
+        if len(self._observers) < len(self.orders):
+            observer.order = self.orders[len(self._observers)]
+        self._observers.append(observer)
+
+    def close(self) -> None:
+        """Leave the loaders alone from now on."""
+        self._parts = self._resume = None
+        for observer in self._observers:
+            loader_hooks.forget(observer)
+
+    # Recording.
+
+    def step_ended(self, step: int, *, can_be_saved: bool) -> StepEnd | None:
+        """Record the end of a step, if it can be saved; `keep` has to follow."""
+        self._parts = self._resume = None
+        ahead = self.passes.step_ended() if self.passes is not None else []
+        if not can_be_saved:
+            return None
+        position, epoch = self._state.record_step_end()
+        if self._states is None:
+            return StepEnd(position, epoch, {}, {})
+        end: End = {
+            "random": self._random(),
+            "small": self._state.small.capture(),
+            "counted_epoch": self.counted_epoch,
+            "epoch_count": self._epoch_count,
+            "orders": [one.order for one in self._observers] if self._observers else self.orders,
+        }
+        if (passes := self.passes) is not None:
+            end["passes"] = passes.passes
+            end["peeks"] = passes.peeks
+            end["leaves_passes"] = passes.leaves_passes
+            is_sure = passes.ahead.is_sure
+            if ahead and ahead[0].position is not None:
+                position, epoch, end["passes"], order, _ = ahead[0]
+                end["orders"] = [order]
+                end["ahead"] = [one.random for one in ahead]
+                is_sure &= ahead[0].passes == ahead[-1].passes
+            end["fetches"] = (passes.ahead.depth, passes.ahead.per_step, is_sure)
+        end["epoch"] = None if epoch is None else int(epoch)
+        if position is not None and self._keeps_position:
+            self._keeps_position = False
+            with contextlib.suppress(NotSmallError):
+                if len(frozen := freeze(position)) <= _POSITION_BYTES_MAX:
+                    end["position"] = frozen
+                    self._keeps_position = True
+        self._end = end
+        self._step = step
+        self._parts = {"end": freeze_plain(end)}
+        return StepEnd(position, epoch, end["small"], self._parts)
+
+    def keep(self, proof: bytes) -> None:
+        """Let the end of the last step outlive this rank (`outrider.sdk.state.rank_states`)."""
+        self._proof = proof
+        if self._states is not None and self._parts is not None:
+            self._states.write(self._step, proof, "end", self._parts["end"])
+
+    def fetching(self) -> None:
+        """Note that the script asks for a batch."""
+        self._guarded(self._reach, "fetch")
+
+    def step_begins(self) -> None:
+        """Note that the script begins a step."""
+        if self._resume is not None or (self._parts and "next" not in self._parts):
+            self._guarded(self._reach, "step")
+        if self._restored is not None:
+            self._guarded(self._say_open_conditions, self._restored)
+            self._restored = None
+        self._is_back = True
+        self._parts = None
+
+    def pass_repeats(self) -> None:
+        """Note that the script had only peeked at the saved pass, and begins it again."""
+        self._is_back = False
+
+    def pass_begins(self, *, in_place_of_rest: bool = False) -> None:
+        """Note a new pass; `in_place_of_rest`: the script did not return to the saved one."""
+        resume = self._resume
+        if resume is None:
+            self._guarded(self._record, "pass", "pass")
+        elif in_place_of_rest or (self.framework and not self.repeats_gap):
+            self._guarded(self._go_to_next_pass, resume)
+
+    def _guarded(self, function: Callable[..., None], *arguments: Any) -> None:
+        try:
+            function(*arguments)
+        except Exception as error:  # monitoring must not stop the training
+            warn_once("loop", f"error in monitoring of the loop, training goes on: {error!r}")
+
+    def _random(self) -> RandomState:
+        return {} if self._generators.reseeds else self._generators.capture()
+
+    def _reach(self, at: str) -> None:
+        if self._resume is not None:
+            self._go_to_next(self._resume, at)
+            return
+        parts = self._parts
+        # A resumed loop fetches from the saved pass first, not from the next.
+        if parts is not None and "next" not in parts and (at == "step" or "pass" not in parts):
+            self._record("next", at)
+
+    def _record(self, part: str, at: str) -> None:
+        if self._parts is None or self._states is None or self.repeats_gap:
+            return
+        end = self._end
+        random = self._random()
+        small = self._state.small.capture()
+        if random == end["random"] and small == end["small"]:
+            frozen = _UNCHANGED[at]
+        else:
+            changes = (at, _changed(random, end["random"]), _changed(small, end["small"]))
+            frozen = freeze_plain(changes)
+        self._parts[part] = frozen
+        self._states.write(self._step, self._proof, part, frozen)
+
+    # Resuming.
+
+    def resume(self, resume: Resume, facts: ShardFacts) -> None:
+        """Set the generators as at the end of the restored step, and expect the later moments."""
+        end = resume.end
+        self._resume = resume
+        self._restored = facts
+        self._scheduler_step = self._state.scheduler_step()
+        self.counted_epoch = end.get("counted_epoch")
+        self.orders = end.get("orders", [])
+        for observer, order in zip(self._observers, self.orders, strict=False):
+            observer.order = order
+        self.at_saved_step()
+        if (passes := self.passes) is not None and resume.position is not None:
+            random = end.get("random", {})
+            ahead = end.get("ahead", [])
+            place = Place(
+                resume.position,
+                end.get("epoch"),
+                end.get("passes", 0),
+                passes.order,
+                ahead[0] if ahead else random,
+            )
+            passes.resume(place, [*ahead, random] if ahead else [])
+            passes.leaves_passes = end.get("leaves_passes", False)
+            if "fetches" in end:
+                passes.ahead = FetchedAhead(*end["fetches"])
+            passes.peeks = end.get("peeks", 0)
+
+    def say_conditions(self) -> None:
+        """Say what is known at a restore to stand in the way of an exact resume."""
+        if self._resume is None or self.framework:
+            return
+        depth, _, is_sure = self._resume.end.get("fetches", (0, 0, True))
+        if not is_sure:
+            ahead = f"always fetches {depth}" if depth else "fetches no batch"
+            self.doubt(f"the loop {ahead} ahead of its step")
+        elif self._state.data is None and not self._generators.reseeds:
+            self.doubt(
+                "each step chooses its batch itself, by its number or at random; no data position "
+                "is saved, and no batch that was fetched ahead"
+            )
+
+    def _say_open_conditions(self, facts: ShardFacts) -> None:
+        for condition in open_conditions(self._state, self._generators, facts):
+            self.doubt(condition)
+
+    def at_saved_step(self) -> None:
+        """Set the generators as they were at the end of the restored step, if there is one."""
+        if self._resume is not None:
+            self._generators.apply(self._resume.end.get("random", {}))
+
+    def repeat_gap(self, evaluate: Callable[[], object]) -> None:
+        """Run the evaluation after the restored step, unless the job had come past it."""
+        resume = self._resume
+        if resume is None or not resume.end.get("random"):
+            return
+        if "next" in resume.moments and resume.knows_random:
+            return
+        evaluate()
+        small = _changed(self._state.small.capture(), resume.end.get("small", {}))
+        moment = Moment("step", self._random(), small)
+        self._resume = resume._replace(moments={"next": moment, "pass": moment}, knows_random=True)
+
+    def _go_to_next(self, resume: Resume, at: str) -> None:
+        """Set what the script had when it came to this point before the restart."""
+        moment = resume.moments.get("next")
+        if self._is_back or self.repeats_gap or "small" not in resume.end:
+            return
+        if at == "fetch" and moment is not None and moment.at == "step":
+            return
+        random = resume.end["random"]
+        places_itself = at == "step" and not self.framework
+        if moment is None or not resume.knows_random:
+            self.doubt(
+                f"what the script does after step {resume.step} (an evaluation) draws no random "
+                "numbers and steps no scheduler: it was not seen to its end, and may not run again"
+            )
+            if moment is None and places_itself:
+                return
+        elif places_itself:
+            now = self._random()
+            if now not in (random, {**random, **moment.random}):
+                self.doubt(
+                    "the random numbers drawn before the first step did not choose its batch"
+                )
+        elif at == "step" and moment.random:
+            self.doubt("the data set and its collator draw no random numbers")
+        self._set(resume, moment or Moment(at, {}, {}))
+        self._is_back = True
+
+    def _go_to_next_pass(self, resume: Resume) -> None:
+        moment = resume.moments.get("pass")
+        if moment is None and "small" in resume.end:
+            self.doubt(
+                "the script's code at the end of an epoch (a validation, a scheduler) changes "
+                "nothing: the loop goes on with the next epoch, and that code does not run again"
+                + ("" if self.framework else "; `for epoch in run.epochs(N)` repeats it")
+            )
+            moment = resume.moments.get("next", Moment("pass", {}, {}))
+        if moment is not None:
+            self._set(resume, moment)
+        self._resume = None
+
+    def _set(self, resume: Resume, moment: Moment) -> None:
+        """Set the generators, and those objects that the script has not set as it did before.
+
+        The others may have been changed on purpose after the restore.
+        """
+        self._generators.apply({**resume.end.get("random", {}), **moment.random})
+        small = {**resume.end.get("small", {}), **moment.small}
+        keys = set(moment.small)
+        if self.passes is not None and self.passes.skipped:
+            keys = set(small)
+            info(
+                "the loop began with an earlier epoch than was saved: those epochs ran without "
+                "batches; `for epoch in run.epochs(N)` begins with the saved one",
+                always=self._speaks,
+            )
+            self.passes.skipped = False
+        elif self._before_head is not None:
+            small = {**self._before_head, **moment.small}
+            keys |= set(_changed(small, self._state.small.capture()))
+        elif self._state.scheduler_step() != self._scheduler_step:
+            keys |= {key for key in small if key[0] != "extra"}
+        self._before_head = None
+        self._state.load_small(small, keys)
+        rates = {key: one for key, one in small.items() if key[0] == "optimizer"}
+        if not self.framework and _changed(rates, self._state.small.capture()):
+            self.doubt(
+                "the script has changed the optimizer's settings since restore(). If that was not "
+                "on purpose, but code at the head of an epoch that ran a second time, use "
+                "`for epoch in run.epochs(N)`",
+                certain=True,
+            )
+        self._scheduler_step = self._state.scheduler_step()
+
+    def explain_exception(self) -> None:
+        """Say what a script that fails before its first step after a restore may not expect."""
+        if self.passes is not None and self.passes.gave_nothing:
+            info(
+                "the saved epoch had no batch left, so the loop over the loader was empty. The "
+                "code after it has to allow for that, for example with `total / max(1, batches)`",
+                always=self._speaks,
+            )
+
+    def doubt(self, reason: str, *, certain: bool = False) -> None:
+        """Say why a resume is not exact, or on which condition it is."""
+        if self._speaks:
+            how = "is not exact:" if certain else "is exact only if"
+            warn_once(reason, f"the resume {how} {reason}")
+
+    def epochs(self, count: int, *, was_finished: bool) -> Iterator[int]:
+        """Yield the epochs from the saved one on, and set the sampler's.
+
+        Args:
+            was_finished: the restored run had ended. If it left this loop early, it does so again.
+        """
+        first = self.counted_epoch or 0
+        self._epoch_count = count
+        resume = self._resume
+        if resume is not None and "small" in resume.end and not self._is_back:
+            self._before_head = self._state.small.capture()
+        if resume is not None and was_finished and resume.end.get("epoch_count") == count:
+            if first + 1 < count:
+                info(
+                    f"the script had left its loop in epoch {first} of {count} and closed the run, "
+                    f"so no later epoch is run; set {CONTINUE_VARIABLE}=1 to go on",
+                    always=self._speaks,
+                )
+            count = min(count, first + 1)
+            if self.passes is not None:
+                self.passes.is_over = True
+        if self.passes is not None:
+            self.passes.knows_epoch = True
+            if self.counted_epoch is None:  # saved by a script with a loop of its own
+                first = getattr(self._state.sampler, "epoch", 0) or self.passes.passes
+        for epoch in range(first, count):
+            self.counted_epoch = epoch
+            if self._state.sampler is not None:
+                self._state.sampler.set_epoch(epoch)
+            yield epoch
+
+
+def _changed(now: Any, before: Any) -> Any:
+    return {key: one for key, one in now.items() if one != before.get(key)}
+
+
+class StepCount(int):
+    """The number of the next step after a restore. It notes when the script divides it.
+
+    At the end of an epoch `next_step // len(loader)` is the next epoch, and without a sampler
+    nothing else shows that the loop has gone on to it.
+    """
+
+    passes: Passes
+
+    def __floordiv__(self, other: int) -> int:
+        self.passes.divided = self % other
+        return int(self) // other
+
+    def __truediv__(self, other: int) -> float:
+        self.passes.divided = self % other
+        return int(self) / other
+
+    def __divmod__(self, other: int) -> tuple[int, int]:
+        return self // other, self % other
+
+    def __reduce_ex__(self, _: Any) -> tuple[Any, ...]:
+        return int, (int(self),)

@@ -1,0 +1,166 @@
+"""How the state of an attached optimizer is read and loaded.
+
+A wrapper around a PyTorch optimizer, such as Accelerate's, is accepted if its state is the
+optimizer's, and if the optimizer trains the model's own parameters. Those of DeepSpeed and Megatron
+train master copies: see `outrider.sdk.state.master_weights`.
+"""
+
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from typing import Any, Final
+
+from outrider.sdk.state import sharding
+from outrider.snapshots.manifest import Fragment
+from outrider.snapshots.shard import StateDict
+
+_WRAPPERS_MAX: Final = 8
+ADD_GROUPS: Final = (
+    "add all groups before restore(); parameters that are frozen do not change in an optimizer"
+)
+
+
+def wrapper_chain(optimizer: Any) -> Iterator[Any]:
+    """Yield an optimizer and those inside it, the outermost first."""
+    for _ in range(_WRAPPERS_MAX):
+        yield optimizer
+        optimizer = getattr(optimizer, "optimizer", None)
+        if optimizer is None:
+            return
+
+
+def has_hooks(optimizer: Any) -> bool:
+    """Return whether this is a PyTorch optimizer, whose steps can be observed."""
+    return "_optimizer_step_pre_hooks" in getattr(optimizer, "__dict__", {})
+
+
+class AttachedOptimizer:
+    """A PyTorch optimizer that trains the model's own parameters.
+
+    Attributes:
+        outer: as the script attached it.
+        inner: the PyTorch optimizer.
+        is_partitioned: each rank has another part of the state.
+    """
+
+    is_partitioned = False
+
+    def __init__(self, outer: Any) -> None:
+        self.outer = outer
+        self.inner = next(filter(has_hooks, wrapper_chain(outer)), outer)
+
+    def groups(self) -> list[list[Any]]:
+        """Return the tensors that it changes, by parameter group."""
+        return [group["params"] for group in self.inner.param_groups]
+
+    def trained(self) -> list[Any]:
+        """Return the tensors that it changes, in the order of its state."""
+        return [one for group in self.groups() for one in group]
+
+    def derived(self) -> list[Any]:
+        """Return the parameters that are not saved, because `load_state_dict` computes them."""
+        return []
+
+    def fragments(self, models: Collection[Any]) -> list[Fragment]:
+        """Return where the values of derived parameters lie in the trained tensors."""
+        return []
+
+    def may_skip(self) -> bool:
+        """Return whether a loss scaler may leave the step that begins without effect.
+
+        torch's scaler calls a fused optimizer also after an overflow, and sets `found_inf` on it.
+        """
+        return hasattr(self.inner, "found_inf")
+
+    def why_not_saved(self, parameters: Collection[int]) -> str:
+        """Return why its state cannot be saved; empty: it can.
+
+        Args:
+            parameters: `id` of each parameter of the attached modules.
+        """
+        inner = self.inner
+        if not has_hooks(inner):
+            return f"{type(inner).__name__} has no step hooks, so its updates cannot be seen"
+        if unknown := sum(id(one) not in parameters for one in self.trained()):
+            return (
+                f"the optimizer changes {unknown} tensors that are not parameters of the attached "
+                f"model (master copies, or a model that was not attached)"
+            )
+        if why := _computes_its_state(inner):
+            return why
+        if self.outer is not inner and self.outer.state_dict().keys() != inner.state_dict().keys():
+            return f"{type(self.outer).__name__} keeps additional state beside the optimizer's"
+        return ""
+
+    def before_change(self, call: Callable[[], None]) -> Callable[[], None]:
+        """Have `call` called before each step changes the state; return what undoes this.
+
+        PyTorch's own optimizers change nothing before their closure returns, and a rank that waits
+        for a lost one hangs in the closure: there the call follows it.
+        """
+
+        def hook(optimizer: Any, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> Any:
+            closure: Any = args[1] if len(args) > 1 else kwargs.get("closure")
+            if not callable(closure) or not _is_torch_step(optimizer):
+                call()
+                return None
+
+            def computed() -> Any:
+                result = closure()
+                call()
+                return result
+
+            if len(args) > 1:
+                return (args[0], computed, *args[2:]), kwargs
+            return args, {**kwargs, "closure": computed}
+
+        remove: Callable[[], None] = self.inner.register_step_pre_hook(hook).remove
+        return remove
+
+    def state_dict(self) -> StateDict:
+        """Return the state without copying a tensor. For any thread."""
+        state: StateDict = self.inner.state_dict()
+        return state
+
+    def load_state_dict(self, saved: StateDict) -> None:
+        """Load a state from a shard, after the trained tensors. All ranks call it."""
+        if (count := len(saved.get("param_groups", ()))) > len(self.groups()):
+            raise ValueError(
+                f"it had {count} parameter groups, and has {len(self.groups())}: {ADD_GROUPS}"
+            )
+        self.inner.load_state_dict(sharding.join_optimizer_state(self.trained(), saved))
+
+
+def _is_torch_step(optimizer: Any) -> bool:
+    return bool(type(optimizer).step.__module__.startswith("torch.optim."))
+
+
+def _computes_its_state(optimizer: Any) -> str:
+    """Return why `state_dict` must not be called beside the training.
+
+    One that only packs its tensors returns the same ones each time, and may be called. One that
+    makes new tensors may have gathered them from other ranks.
+    """
+    import torch
+
+    if type(optimizer).state_dict is torch.optim.Optimizer.state_dict:
+        return ""
+    kind = type(optimizer).__name__
+    try:
+        first = optimizer.state_dict()
+        second = optimizer.state_dict()
+    except RuntimeError as error:  # ZeroRedundancyOptimizer: "has not been consolidated"
+        reason = " ".join(str(error).split())
+        return f"{kind}.state_dict() cannot be called at any time: {reason[:100]}"
+    if [one.data_ptr() for one in _tensors(first)] == [one.data_ptr() for one in _tensors(second)]:
+        return ""
+    return f"{kind}.state_dict() computes new tensors"
+
+
+def _tensors(value: Any) -> Iterable[Any]:
+    if hasattr(value, "data_ptr"):
+        yield value
+    elif isinstance(value, Mapping):
+        for inner in value.values():
+            yield from _tensors(inner)
+    elif isinstance(value, list | tuple):
+        for inner in value:
+            yield from _tensors(inner)

@@ -1,0 +1,341 @@
+"""The passes of a script over its `StatefulDataLoader`, and the way back into one after a restart.
+
+A loader's position says nothing of the loop around it. A restarted script may come to the loader in
+the saved epoch, in the next one (it divides the step by the loader's length), or in the first one
+again. The sampler's epoch shows which.
+"""
+
+import threading
+import weakref
+from collections.abc import Callable
+from typing import Any, Final, Protocol
+
+from outrider.sdk.log import warn_once
+from outrider.sdk.state import loader_hooks
+from outrider.sdk.state.fetched_ahead import FetchedAhead, Place
+from outrider.sdk.state.randomness import RandomGenerators, RandomState
+from outrider.sdk.state.sample_order import Order, drawing, own_generators
+from outrider.sdk.state.training_state import detached
+from outrider.sdk.state.twisters import TorchState
+
+#: More steps than a loop makes of the batches that it has fetched ahead.
+_STEPS_WITHOUT_FETCH: Final = 16
+
+
+class Loop(Protocol):
+    """What the passes report to (`outrider.sdk.state.loop_state`)."""
+
+    def fetching(self) -> None:
+        """Note that the script asks for a batch."""
+        ...
+
+    def pass_repeats(self) -> None:
+        """Note that the script had only peeked at the saved pass, and begins it again."""
+        ...
+
+    def pass_begins(self, *, in_place_of_rest: bool = False) -> None:
+        """Note a new pass; `in_place_of_rest`: the script did not return to the saved one."""
+        ...
+
+    def doubt(self, reason: str, *, certain: bool = False) -> None:
+        """Say why a resume is, or may be, not exact."""
+        ...
+
+
+class OrderOnly:
+    """Observes a loader whose loop and position are a framework's: only its order is kept.
+
+    Attributes:
+        order: of the current pass; after a restore, of the saved one.
+        loop: None until the run is attached.
+    """
+
+    def __init__(self, loader: Any, generators: RandomGenerators) -> None:
+        self.loader = loader
+        self.order: Order = {}
+        self.loop: Loop | None = None
+        self.generators = generators
+        generators.of_loaders += map(TorchState, own_generators(loader))
+        loader_hooks.observers[loader] = self
+        #: An iterator that was made before, and has drawn nothing yet if its sampler is lazy.
+        self._unstarted = loader._initial_iter_for_state_dict
+
+    def iterate(self, plain: Callable[[], Any]) -> Any:
+        """Make the iterator of a new pass, or of the one whose position was loaded."""
+        if self.loader.next_iter_state is not None:
+            return self._repeat(plain)
+        if self.loop is not None:
+            self.loop.pass_begins()
+        return self._record(plain)
+
+    def fetch(self, iterator: Any, plain: Callable[[Any], Any]) -> Any:
+        """Fetch a batch."""
+        if self._unstarted:
+            self._unstarted = False
+            self.order["first"] = self.generators.capture()
+        return plain(iterator)
+
+    def _record(self, plain: Callable[[], Any]) -> Any:
+        self.order = {}
+        self._unstarted = self.loader._initial_iter_for_state_dict
+        with drawing(self.loader, self.order, self.generators, repeats=False):
+            iterator = plain()
+        loader_hooks.observers[iterator] = self
+        return iterator
+
+    def _repeat(self, make: Callable[[], Any], *, had_begun: bool = True) -> Any:
+        self._unstarted = False
+        with drawing(self.loader, self.order, self.generators, repeats=True) as sampler:
+            sampler.draws_at_once = had_begun
+            iterator = make()
+        if self.loop is not None:
+            if sampler.unrecorded:
+                self.loop.doubt("the sampler draws another order for this epoch", certain=True)
+            elif self.loader.num_workers:
+                self.loop.doubt("the loader's workers draw no random numbers")
+            elif "loader" in self.order and not hasattr(self.loader.dataset, "state_dict"):
+                self.loop.doubt("the data set draws random numbers only when a pass begins")
+        loader_hooks.observers[iterator] = self
+        return iterator
+
+
+class Passes(OrderOnly):
+    """Observes the loader of a loop that the script has written itself.
+
+    Attributes:
+        passes: how many were trained on before the current one.
+        peeks: passes that the script began and left between `restore` and its first step.
+        leaves_passes: the script has left a pass before its end.
+        knows_epoch: the loop takes its epochs from `Run.epochs`.
+        divided: the remainder, if the resumed script has divided the number of the next step.
+        skipped: passes of earlier epochs were run without batches.
+        is_over: the script had ended its training in the saved pass, whose rest is left out.
+        gave_nothing: the saved pass had no batch left, and no step has followed.
+    """
+
+    loop: Loop
+
+    def __init__(self, loader: Any, sampler: Any, generators: RandomGenerators, loop: Loop) -> None:
+        super().__init__(loader, generators)
+        self.loop = loop
+        self._sampler = sampler
+        self._thread = threading.get_ident()
+        self.ahead = FetchedAhead()
+        self.passes = 0
+        self.peeks = 0
+        self._peeks_done = 0
+        self._has_iterated = False
+        self._has_trained = False
+        self._is_peeking = False
+        self.leaves_passes = False
+        self.knows_epoch = False
+        self.divided: float | None = None
+        self.skipped = False
+        self.is_over = False
+        self.gave_nothing = False
+        self._steps_since_fetch = 0
+        self._trained_in_pass = False
+        self._within_pass = False
+        self._saved: Place | None = None
+        self._returned = False
+        self._skipped_epoch: int | None = None
+        #: The saved place, until a later pass is trained on.
+        self._resumed: Place | None = None
+        #: The generators before each batch that is fetched again, and after the last of them.
+        self._refetches: list[RandomState] = []
+        self._outdated: Callable[[], Any] = lambda: None
+        if (iterator := loader._iterator) is not None:
+            loader_hooks.observers[iterator] = self
+            self._outdated = weakref.ref(iterator)
+            for _ in range(iterator._num_yielded):
+                self.ahead.fetched(Place(None, None, 0, {}, {}))
+
+    def place(self, random: RandomState) -> Place:
+        """Return where the loader is."""
+        position = None if self.loader._iterator is None else detached(self.loader.state_dict())
+        return Place(position, self._epoch(), self.passes, self.order, random)
+
+    def step_ended(self) -> list[Place]:
+        """Count a step; return the places before the batches that were fetched ahead."""
+        if self._is_peeking:
+            self.loop.doubt("the loop trains on a pass that it had only looked at", certain=True)
+        if self._resumed is not None and self.passes > self._resumed.passes:
+            self._check_epoch_goes_on(self._resumed)
+        self._saved = None
+        self._trained_in_pass = self._has_trained = True
+        self._is_peeking = self.gave_nothing = False
+        self._steps_since_fetch += 1
+        if self._steps_since_fetch == _STEPS_WITHOUT_FETCH and self._is_exhausted():
+            warn_once(
+                "cycle",
+                "the loop goes on although its loader has ended. If it repeats batches that it has "
+                "kept, as `itertools.cycle` does, a resumed job has only some of them, or none: "
+                "use `while True: yield from loader`",
+            )
+        if not self.ahead.counts:
+            return []
+        self.ahead.step_ended(within_pass=self._within_pass and not self._is_exhausted())
+        self._within_pass = True
+        return list(self.ahead.unused) if self.ahead.depth else []
+
+    def before_restore(self) -> None:
+        """Note the iterator that the script may hold, before the loader forgets it."""
+        self.peeks = 0
+        self._has_iterated = False
+        if (iterator := self.loader._iterator) is not None:
+            self._outdated = weakref.ref(iterator)
+
+    def resume(self, saved: Place, refetches: list[RandomState]) -> None:
+        """Return to a place when the script comes to the loader."""
+        self._saved = self._resumed = saved
+        self._refetches = refetches
+        self.passes = saved.passes
+        self.order = saved.order
+        self._trained_in_pass = True
+
+    def iterate(self, plain: Callable[[], Any]) -> Any:
+        """Make the iterator of the saved pass, or of a new one."""
+        self._within_pass = False
+        was_left = self.loader._iterator is not None and not self._is_exhausted()
+        if was_left:
+            self.ahead.dropped()
+        saved = self._saved
+        if saved is not None and (not self._returned or was_left):  # it may only have peeked
+            if self._returned:
+                self.loop.pass_repeats()
+            self._is_peeking = False
+            iterator = self._return_to(saved)
+            if self._peeks_done < self.peeks and (
+                self._is_at_end() or not _has_length(self.loader)
+            ):
+                return self._peek(plain)
+            self._peeks_done += 1
+            if iterator is not None:
+                return iterator
+            self.loop.pass_begins(in_place_of_rest=True)
+        else:
+            if was_left and self._has_iterated and not self._trained_in_pass:
+                self.peeks += not self._has_trained
+            self._has_iterated = True
+            self.leaves_passes |= was_left and self._trained_in_pass and not self._is_at_end()
+            self.loop.pass_begins()
+        self._saved = None
+        self.passes += self._trained_in_pass
+        self._trained_in_pass = False
+        return self._record(plain)
+
+    def fetch(self, iterator: Any, plain: Callable[[Any], Any]) -> Any:
+        """Fetch a batch."""
+        self._steps_since_fetch = 0
+        if iterator is self._outdated() and iterator is not self.loader._iterator:
+            iterator = self._in_place_of(iterator)
+        if threading.get_ident() != self._thread:
+            self.ahead.give_up()
+            return plain(iterator)
+        if len(self._refetches) > 1:
+            self.generators.apply(self._refetches.pop(0))
+        else:
+            self.loop.fetching()
+        place = self.place(self.generators.capture()) if self.ahead.counts else None
+        try:
+            batch = super().fetch(iterator, plain)
+        finally:
+            if len(self._refetches) == 1:
+                self.generators.apply(self._refetches.pop())
+        if place is not None:
+            self.ahead.fetched(place)
+        return batch
+
+    def _check_epoch_goes_on(self, saved: Place) -> None:
+        """Say so if the pass after the saved one has an epoch that was trained on before."""
+        self._resumed = None
+        epoch = self._epoch()
+        if saved.epoch and saved.passes and epoch is not None and epoch <= saved.epoch:
+            self.loop.doubt(
+                f"after epoch {saved.epoch} the script gives the sampler epoch {epoch}, so an "
+                "order of the data repeats: count on from `sampler.epoch` after restore()",
+                certain=True,
+            )
+
+    def _peek(self, plain: Callable[[], Any]) -> Any:
+        """Return a whole pass for a look at its first batch: the saved one has none left."""
+        self._peeks_done += 1
+        self._returned = False
+        self._is_peeking = True
+        self.loader._iterator = None
+        return plain()
+
+    def _in_place_of(self, outdated: Any) -> Any:
+        """Return the iterator to use where the script holds one from before the restore."""
+        if self._saved is not None and not self._returned:
+            self._rebuild(self._saved)
+            if outdated._num_yielded:
+                self.loop.doubt(
+                    "the script fetched a batch before restore(): call restore() first",
+                    certain=True,
+                )
+        return self.loader._iterator or outdated
+
+    def _return_to(self, saved: Place) -> Any:
+        """Return an iterator for the script's epoch; None: that is a later one than was saved."""
+        epoch = self._epoch()
+        shift = 0 if epoch is None or saved.epoch is None else epoch - saved.epoch
+        if shift < 0 and self.divided is None and epoch != self._skipped_epoch:
+            self._skipped_epoch = epoch
+            self.skipped = True
+            return iter(())
+        iterator = self._rebuild(saved)
+        if not self.knows_epoch and (shift > 0 or (self.divided == 0 and self._is_at_end())):
+            del loader_hooks.observers[iterator]
+            next(iterator, None)  # a sampler applies its loaded state when it is first asked
+            self._refetches = []
+            self.ahead.dropped()
+            return None
+        self.gave_nothing = self.is_over or self._is_at_end()
+        if self.is_over and not self._is_at_end():
+            self.is_over = False
+            return iter(())
+        if shift:
+            self.loop.doubt(f"the sampler's epoch is {epoch}, and was {saved.epoch}", certain=True)
+        elif self.leaves_passes:
+            self.loop.doubt("the loop counts the batches that this epoch had before the restart")
+        elif not (self.knows_epoch or saved.epoch or self.divided) and (
+            saved.passes or self._is_at_end()
+        ):
+            self.loop.doubt(
+                f"the loop over epochs begins again with epoch {saved.passes} (counted from 0), "
+                "as `for epoch in run.epochs(N)` does"
+            )
+        return iterator
+
+    def _rebuild(self, saved: Place) -> Any:
+        def make() -> Any:
+            loader.load_state_dict(saved.position)
+            loader.state_dict()  # makes the iterator, also one of a pass that has ended
+            loader._initial_iter_for_state_dict = False
+            return loader._iterator
+
+        loader = self.loader
+        self._returned = True
+        self.ahead.dropped()
+        iterator = self._repeat(make, had_begun=saved.position.get("_num_yielded") != 0)
+        self.generators.apply({kind: one for kind, one in saved.random.items() if "loader" in kind})
+        return iterator
+
+    def _epoch(self) -> int | None:
+        return getattr(self._sampler, "epoch", None)
+
+    def _is_exhausted(self) -> bool:
+        return bool(getattr(self.loader._iterator, "_finished", False))
+
+    def _is_at_end(self) -> bool:
+        try:
+            return self._is_exhausted() or self.loader._iterator._num_yielded >= len(self.loader)
+        except AttributeError:  # no pass has begun
+            return False
+        except TypeError:  # a stream without a length
+            return self.divided == 0
+
+
+def _has_length(loader: Any) -> bool:
+    return hasattr(loader.dataset, "__len__")

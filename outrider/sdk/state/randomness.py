@@ -1,0 +1,296 @@
+"""Random generators of a rank, and how their state survives it (`SeedSource`).
+
+- `recorded`, the default: the generators are left alone. Their states are recorded after each step,
+  apart from parameters and moments, so that a replica can still replace a lost rank.
+- `saved`: the same, but a snapshot needs every rank's own shard. For tensor parallelism (DTensor),
+  Megatron, and with `reseed=False`.
+
+With `seed=` or `reseed=True` every generator is seeded at the end of each step for what comes next
+(data augmentation draws between two steps), and at its beginning torch's again (dropout):
+
+- `slot`: from the job's seed and the slot, where every rank has data of its own (DDP, FSDP2, HSDP).
+- `rank`: from the generators' states at `attach`, where several ranks may work on the same data
+  (pipeline stages, hand-made parallelism). Ranks that drew the same numbers go on doing so. Each
+  rank records these seeds, so that a lost one's are known.
+"""
+
+import contextlib
+import hashlib
+import random
+import sys
+from collections.abc import Collection, Mapping
+from typing import Any, Final, Literal, NotRequired, Protocol, TypedDict
+
+from outrider.sdk.state.frozen import byte_tensor, freeze, tensor_bytes, thaw
+from outrider.sdk.state.twisters import NumpyState, PythonState, TorchState
+from outrider.snapshots.manifest import RandomSource
+
+SeedSource = Literal["slot", "rank", "saved", "recorded"]
+#: State of each kind of generator, as `RandomGenerators.capture` returns it.
+RandomState = Mapping[str, bytes]
+
+#: Seeds are computed with 64 bits.
+_MASK: Final = (1 << 64) - 1
+#: The two positions in a step's life at which generators are seeded.
+IN_STEP: Final = 0
+BETWEEN_STEPS: Final = 1
+
+
+def derive_seed(seed: int, slot: int, step: int, position: int) -> int:
+    """Return 63 well-mixed bits.
+
+    Source: the finaliser of splitmix64 (Steele et al. 2014), applied to each number in turn.
+    """
+    value = seed & _MASK
+    for number in (slot, step, position):
+        value = (value + 0x9E3779B97F4A7C15 + number) & _MASK
+        value = ((value ^ (value >> 30)) * 0xBF58476D1CE4E5B9) & _MASK
+        value = ((value ^ (value >> 27)) * 0x94D049BB133111EB) & _MASK
+        value ^= value >> 31
+    return value >> 1
+
+
+class GeneratorStates(TypedDict):
+    """State of each generator of a process, in the form that its library returns and loads."""
+
+    torch: Any
+    python: tuple[Any, ...]
+    numpy: NotRequired[Any]
+    cuda: NotRequired[Any]
+    megatron: NotRequired[Mapping[str, Any]]
+
+
+class LoaderState(Protocol):
+    """Something of a data loader that decides its random numbers, such as its own generator."""
+
+    def frozen(self) -> bytes:
+        """Return its state."""
+        ...
+
+    def load(self, frozen: bytes) -> None:
+        """Set a state that `frozen` has returned."""
+        ...
+
+
+def megatron_tracker() -> Any:
+    """Return what keeps Megatron's generators for model parallelism; None: it is not in use."""
+    module = sys.modules.get("megatron.core.tensor_parallel.random")
+    tracker = getattr(module, "_CUDA_RNG_STATE_TRACKER", None)
+    return tracker if tracker is not None and tracker.get_states() else None
+
+
+class _DeviceGenerator:
+    """The generator of the model's device; for a model on the CPU, of the current CUDA device.
+
+    Its state is on the host, so nothing here waits for the device.
+    """
+
+    def __init__(self, torch: Any, device: Any) -> None:
+        self._module = torch.cuda if device is None else torch.get_device_module(device)
+        self._index = () if device is None else (device.index,)
+
+    def is_in_use(self) -> bool:
+        return bool(self._index or self._module.is_initialized())
+
+    def get_state(self) -> Any:
+        return self._module.get_rng_state(*self._index)
+
+    def set_state(self, state: Any) -> None:
+        self._module.set_rng_state(state, *self._index)
+
+    def seed(self, value: int) -> None:
+        with self._module.device(*self._index) if self._index else contextlib.nullcontext():
+            self._module.manual_seed(value)
+
+
+class RandomGenerators:
+    """All random generators of this process.
+
+    These are torch's (the CPU's and the device's), Python's, and numpy's where it is imported. The
+    device's is stored as `cuda`, whatever its kind.
+
+    Args:
+        device: of the model; None: the CPU.
+
+    Attributes:
+        reseeds: whether the generators are seeded for each step.
+        seeds: with the source `rank`, the seed of each generator: `torch`, `python`, `numpy`.
+        of_loaders: what data loaders and samplers have for themselves, mostly torch generators.
+    """
+
+    def __init__(self, seed: int, slot: int, source: SeedSource, device: Any = None) -> None:
+        self._seed = seed
+        self._slot = slot
+        self._source = source
+        self.reseeds = source in ("slot", "rank")
+        self.of_loaders: list[LoaderState] = []
+        self._python = PythonState()
+        self._numpy: NumpyState | None = None
+        self.seeds: dict[str, int] = {}
+        try:
+            import torch
+        except ImportError:  # a script of another framework: its steps are watched all the same
+            self.reseeds = False
+            return
+        self._torch = torch
+        self._cpu = torch.default_generator
+        self._device = _DeviceGenerator(torch, device)
+        self._cpu_state = TorchState(self._cpu)
+        self._seed_numpy: Any = None
+        if source == "rank":
+            self.seeds = self._own_seeds()
+
+    @property
+    def mode(self) -> RandomSource:
+        """The MANIFEST's entry `rng`."""
+        if not self.reseeds:
+            return {"mode": "recorded" if self._source == "recorded" else "saved"}
+        return {"mode": "rank"} if self.seeds else {"mode": "reseed", "seed": self._seed}
+
+    def adopt(self, mode: RandomSource) -> None:
+        """Go on as the job that saved a state in this mode did."""
+        sources: dict[str, SeedSource] = {"reseed": "slot", "rank": "rank", "saved": "saved"}
+        self._source = sources.get(mode["mode"], "recorded")
+        self._seed = mode.get("seed", 0)
+        self.reseeds = self._source in ("slot", "rank")
+
+    def kinds(self) -> list[str]:
+        """Return the kinds of generators in this process."""
+        found = ["python", "torch"]
+        if "numpy" in sys.modules:
+            found.append("numpy")
+        if self._device.is_in_use():
+            found.append("cuda")
+        return found
+
+    def seed_step(self, step: int) -> None:
+        """Seed torch's generators for the inside of a step; costs a third of `seed_all`."""
+        self._seed_torch(self._derive("torch", step, IN_STEP))
+
+    def seed_all(self, step: int) -> None:
+        """Seed every generator for what comes before this step and in it."""
+        value = self._derive("torch", step, BETWEEN_STEPS)
+        self._seed_torch(value)
+        random.seed(self._derive("python", step, BETWEEN_STEPS) if self.seeds else value)
+        if self._seed_numpy is None and (numpy := sys.modules.get("numpy")) is not None:
+            self._seed_numpy = getattr(getattr(numpy, "random", None), "seed", None)
+        if self._seed_numpy is not None:
+            value = self._derive("numpy", step, BETWEEN_STEPS) if self.seeds else value
+            self._seed_numpy(value & 0xFFFFFFFF)
+
+    def _derive(self, kind: str, step: int, position: int) -> int:
+        if self.seeds:
+            return derive_seed(self.seeds[kind], 0, step, position)
+        return derive_seed(self._seed, self._slot, step, position)
+
+    def _seed_torch(self, value: int) -> None:
+        self._cpu.manual_seed(value)
+        if self._device.is_in_use():
+            self._device.seed(value)
+
+    def _own_seeds(self) -> dict[str, int]:
+        """Return a digest of each generator's present state."""
+        states = {
+            "torch": bytes(self._torch.get_rng_state().tolist()),
+            "python": repr(random.getstate()).encode(),
+        }
+        if (numpy := sys.modules.get("numpy")) is not None:
+            _, words, *rest = numpy.random.get_state()
+            states["numpy"] = words.tobytes() + repr(rest).encode()
+        states.setdefault("numpy", states["python"])  # it may be imported later
+        return {
+            kind: int.from_bytes(hashlib.blake2b(state, digest_size=7).digest())
+            for kind, state in states.items()
+        }
+
+    def capture(self) -> RandomState:
+        """Return the state of every generator as bytes. No device is waited for."""
+        state = {"torch": self._cpu_state.frozen(), "python": self._python.frozen()}
+        if self._numpy is None and "numpy.random" in sys.modules:
+            self._numpy = NumpyState(sys.modules["numpy"])
+        if self._numpy is not None:
+            state["numpy"] = self._numpy.frozen()
+        if self._device.is_in_use():
+            state["cuda"] = tensor_bytes(self._device.get_state())
+        if megatron_tracker() is not None:
+            state["megatron"] = freeze(self.save()["megatron"])
+        for index, one in enumerate(self.of_loaders):
+            state[f"loader {index}"] = one.frozen()
+        return state
+
+    def apply(self, state: RandomState) -> None:
+        """Set the generators to what `capture` returned; kinds that it lacks stay as they are."""
+        states = self.save()
+        for kind, frozen in state.items():
+            if kind == "numpy":
+                import numpy
+
+                own = states["numpy"] = thaw(frozen)
+                if isinstance(own, tuple):
+                    states["numpy"] = (own[0], numpy.frombuffer(own[1], numpy.uint32), *own[2:])
+            elif kind in ("torch", "cuda"):
+                states[kind] = byte_tensor(frozen)  # type: ignore[literal-required]
+            elif kind in ("python", "megatron"):
+                states[kind] = thaw(frozen)  # type: ignore[literal-required]
+        self.load(states)
+        for index, one in enumerate(self.of_loaders):
+            if frozen := state.get(f"loader {index}", b""):
+                one.load(frozen)
+
+    def digests(self) -> dict[str, str]:
+        """Return a digest of each generator's state, to find ranks that draw the same numbers."""
+        return {
+            kind: hashlib.blake2b(state, digest_size=8).hexdigest()
+            for kind, state in self.capture().items()
+        }
+
+    def substitute(self, replica: RandomState, alike: Collection[str], step: int) -> RandomState:
+        """Return a state in place of this rank's lost one; leaves the generators in it.
+
+        Args:
+            replica: the state of a rank that holds the same parameters.
+            alike: kinds of generators that drew the same numbers on both. They must go on doing so,
+                for a sampler of which each rank takes its share. The others must not begin to.
+            step: the next one.
+        """
+        self._seed = int.from_bytes(hashlib.blake2b(replica["torch"], digest_size=7).digest())
+        self.seed_all(step)
+        shared = {kind: one for kind, one in replica.items() if kind in alike or "loader" in kind}
+        self.apply(shared)
+        return self.capture()
+
+    def save(self) -> GeneratorStates:
+        """Return the state of every generator, in the form that its library has."""
+        state: GeneratorStates = {
+            "torch": self._torch.get_rng_state(),
+            "python": random.getstate(),
+        }
+        if (numpy := sys.modules.get("numpy")) is not None:
+            state["numpy"] = numpy.random.get_state()
+        if self._device.is_in_use():
+            state["cuda"] = self._device.get_state()
+        if (tracker := megatron_tracker()) is not None:
+            state["megatron"] = {  # generators where CUDA graphs are used, else their states
+                name: one.get_state() if hasattr(one, "get_state") else one
+                for name, one in tracker.get_states().items()
+            }
+        return state
+
+    def load(self, state: GeneratorStates) -> None:
+        """Restore a state that `save` returned."""
+        self._torch.set_rng_state(state["torch"])
+        random.setstate(state["python"])
+        if "numpy" in state:
+            import numpy
+
+            numpy.random.set_state(state["numpy"])
+        if "cuda" in state:
+            self._device.set_state(state["cuda"])
+        if "megatron" in state and (tracker := megatron_tracker()) is not None:
+            saved = state["megatron"]
+            tracker.set_states(
+                {
+                    name: one.set_state(saved[name]) if hasattr(one, "set_state") else saved[name]
+                    for name, one in tracker.get_states().items()
+                }
+            )

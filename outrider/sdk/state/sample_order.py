@@ -1,0 +1,113 @@
+"""Draw the order of a pass over the data again, as it was drawn before a restart.
+
+torchdata restores a sampler without a state of its own by iterating it again and skipping samples.
+One that shuffles with a shared generator (`WeightedRandomSampler`, Lightning's wrapper) then gives
+another order. So the generators' states are recorded when the sampler draws: at `iter`, or at its
+first sample. The sampler is replaced only while the loader makes its iterator.
+"""
+
+import contextlib
+import itertools
+from collections.abc import Iterator
+from typing import Any
+
+from outrider.sdk.state.randomness import RandomGenerators, RandomState
+
+#: Moment -> the generators before it, if random numbers were drawn then. The moments are `loader`
+#: (it makes its iterator), `iter` (the sampler does) and `first` (the sampler's first index).
+Order = dict[str, RandomState]
+
+
+def own_generators(loader: Any) -> list[Any]:
+    """Return the torch generators of a loader and of the samplers in it."""
+    found: dict[int, Any] = {}
+    holders = [loader]
+    for holder in holders:
+        attributes = getattr(holder, "__dict__", {})
+        if type(generator := attributes.get("generator")).__name__ == "Generator":
+            found[id(generator)] = generator
+        inner = [attributes.get(name) for name in ("sampler", "batch_sampler")]
+        inner.append(getattr(attributes.get("dataset"), "_sampler", None))  # Lightning's wrapper
+        holders += [one for one in inner if one is not None and all(one is not x for x in holders)]
+    return [one for one in found.values() if hasattr(one, "get_state")]
+
+
+class _Sampler:
+    """Stands in for a sampler, and records or repeats its draws.
+
+    Attributes:
+        unrecorded: it drew random numbers at a moment for which the order has no state.
+        draws_at_once: a lazy sampler draws for its first sample when the iterator is made, and not
+            when that is fetched.
+    """
+
+    def __init__(
+        self, sampler: Any, order: Order, generators: RandomGenerators, *, repeats: bool
+    ) -> None:
+        self._sampler = sampler
+        self._order = order
+        self._generators = generators
+        self._repeats = repeats
+        self.unrecorded = False
+        self.draws_at_once = repeats
+
+    def __len__(self) -> int:
+        return len(self._sampler)
+
+    def __iter__(self) -> Iterator[Any]:
+        with self._drawing("iter"):
+            indices = iter(self._sampler)
+        if hasattr(indices, "state_dict"):
+            self.unrecorded = False
+            return indices  # type: ignore[no-any-return]
+        first = self._first(indices)
+        return itertools.chain(list(first) if self.draws_at_once else first, indices)
+
+    def _first(self, indices: Iterator[Any]) -> Iterator[Any]:
+        with self._drawing("first"):
+            first = list(itertools.islice(indices, 1))
+        yield from first
+
+    @contextlib.contextmanager
+    def _drawing(self, moment: str) -> Iterator[None]:
+        if self._repeats and moment in self._order:
+            self._generators.apply(self._order[moment])
+        before = self._generators.capture()
+        yield
+        if self._generators.capture() == before:
+            return
+        if self._repeats:
+            self.unrecorded |= moment not in self._order
+        else:
+            self._order[moment] = before
+
+
+@contextlib.contextmanager
+def drawing(
+    loader: Any, order: Order, generators: RandomGenerators, *, repeats: bool
+) -> Iterator[_Sampler]:
+    """Fill `order` for the iterator that the loader makes in this context, or repeat it.
+
+    When it is repeated, the generators are afterwards as they were before.
+    """
+    holder = loader
+    name = "sampler" if loader.batch_sampler is None else "batch_sampler"
+    if type(loader.batch_sampler).__module__.startswith("torchdata."):
+        holder = loader.batch_sampler
+        name = "sampler"
+    sampler = getattr(holder, name)
+    stand_in = _Sampler(sampler, order, generators, repeats=repeats)
+    before = generators.capture()
+    is_stream = hasattr(loader.dataset, "__iter__") and "Infinite" in type(loader.sampler).__name__
+    if is_stream and repeats:
+        generators.apply(order.get("loader", {}))
+    elif is_stream:
+        order["loader"] = before
+    elif not hasattr(sampler, "state_dict"):
+        vars(holder)[name] = stand_in  # the loader forbids `setattr`
+    try:
+        yield stand_in
+    finally:
+        vars(holder)[name] = sampler
+        if repeats:
+            generators.apply({kind: one for kind, one in before.items() if "loader" not in kind})

@@ -1,0 +1,252 @@
+"""Check whether the state of a job can be saved by a copy during the training.
+
+There are two questions. Can this rank's state be read at all without touching a module or starting
+a collective (`why_not_saved`)? And do the ranks hold the same state, so that a lost one can be
+recovered from another (`fingerprint`, compared by `ReplicaCheck`)? If either answer is no, the job
+is watched but not saved. All functions run on the training thread; `ReplicaCheck` has its own,
+because shared storage may hang.
+"""
+
+import ctypes
+import hashlib
+import queue
+import secrets
+import threading
+import time
+from collections.abc import Callable, Collection, Iterable
+from dataclasses import replace
+from pathlib import Path
+from typing import Any, Final
+
+from outrider.sdk.log import warn_once
+from outrider.sdk.settings import RankIdentity
+from outrider.sdk.state.optimizers import AttachedOptimizer
+from outrider.sdk.state.sharding import named_parameters
+from outrider.snapshots import replicas
+from outrider.snapshots.errors import SnapshotError, UnknownReplicaError
+from outrider.snapshots.fence import check_fence
+from outrider.snapshots.layout import job_folder
+from outrider.snapshots.replicas import shared_position
+from outrider.snapshots.shard import ShardLayout, lay_out
+
+#: Values of each tensor in a fingerprint, evenly spaced: slices and pipeline stages differ in all.
+_SAMPLES: Final = 32
+#: Wrappers that shard a module's parameters. Reading them gathers or moves parameters.
+_SHARDING_MODULES: Final = {
+    "FullyShardedDataParallel": "FullyShardedDataParallel (FSDP)",
+}
+#: Pauses between two comparisons while ranks have not recorded their state yet. Seconds.
+_FIRST_PAUSE: Final = 0.1
+_LONGEST_PAUSE: Final = 60.0
+#: Least time in which all ranks are expected to read the result of a comparison.
+_NOTICE_SECONDS: Final = 2.0
+
+
+def why_not_saved(models: Iterable[Any], optimizers: Iterable[AttachedOptimizer]) -> str:
+    """Return why this rank's state cannot be saved; empty: it can.
+
+    Args:
+        models: modules without DistributedDataParallel around them.
+        optimizers: of these modules.
+    """
+    known: set[int] = set()
+    for model in models:
+        for module in model.modules():
+            for kind in type(module).__mro__:
+                if kind.__name__ in _SHARDING_MODULES:
+                    return f"the model is sharded by {_SHARDING_MODULES[kind.__name__]}"
+        known.update(map(id, named_parameters(model).values()))
+    return next(filter(None, (one.why_not_saved(known) for one in optimizers)), "")
+
+
+def fingerprint(layout: ShardLayout, buffers: Collection[str]) -> str:
+    """Return a digest that is equal on two ranks only if they hold the same state.
+
+    It covers the names, types and shapes of all tensors, all plain values, and 32 values of each
+    tensor. It takes about 10 ms for a thousand tensors; `next_record_step` limits how often.
+
+    Args:
+        layout: of a shard with the state to compare, and nothing that belongs to this rank alone.
+        buffers: names of tensors to leave out: batch statistics differ between replicas.
+    """
+    import torch
+
+    found = hashlib.blake2b(layout.head, digest_size=16)
+    sampled: dict[str, list[Any]] = {}
+    for placed in layout.tensors:
+        if placed.size and placed.name not in buffers:
+            on_device = sampled.setdefault(placed.tensor.device.type, [])
+            on_device.append(samples(placed.tensor))
+    for device in sorted(sampled):
+        together = torch.cat(sampled[device]).cpu()
+        size = together.numel() * together.element_size()
+        found.update(ctypes.string_at(together.data_ptr(), size))
+    return found.hexdigest()
+
+
+def position_digest(data: Any) -> str:
+    """Return a digest of a data position, equal on ranks that read the same data.
+
+    Raises:
+        SnapshotError: the position has values that cannot be saved.
+    """
+    return fingerprint(lay_out({"data": shared_position(data)}), ())
+
+
+def samples(tensor: Any) -> Any:
+    """Return evenly spaced values of a tensor, as float64 on its device."""
+    import torch
+
+    flat = (torch.view_as_real(tensor) if tensor.is_complex() else tensor).reshape(-1)
+    return flat[:: max(1, flat.numel() // _SAMPLES)].to(torch.float64)
+
+
+def next_record_step(step: int, first: int) -> int:
+    """Return the step after `step` at whose end all ranks record what they hold.
+
+    These are steps 0, 1, 3, 7, 15, .., counted from the attempt's `first`: ranks that begin with
+    equal states may diverge later. They also record at periodic snapshots.
+    """
+    return first + (1 << (step - first + 1).bit_length()) - 1
+
+
+class StateHolders:
+    """Ranks with the same state, from the last comparison. For any thread.
+
+    Args:
+        slot: of this rank.
+        world: ranks of the job.
+        differ: whether the ranks are known to hold different states, before they are compared.
+
+    Attributes:
+        found: the last comparison; it is replaced as a whole.
+    """
+
+    def __init__(self, slot: int, world: int, *, differ: bool) -> None:
+        self.found = replicas.Holders()
+        self._writers: tuple[tuple[int, ...], frozenset[int]] = (), frozenset()
+        self._slot = slot
+        self._world = world
+        self.expect(differ=differ)
+
+    def expect(self, *, differ: bool) -> None:
+        """Set what is assumed until the ranks are compared."""
+        self._expected = tuple(range(self._world)) if differ else (0,) * self._world
+
+    @property
+    def _first(self) -> tuple[int, ...]:
+        return self.found.first or self._expected
+
+    def writers(self) -> frozenset[int]:
+        """Return one slot for each different state: they write periodic snapshots."""
+        first = self._first
+        if self._writers[0] is not first:  # it may be asked at every step
+            self._writers = first, frozenset(first)
+        return self._writers[1]
+
+    def own_and_others(self) -> frozenset[int]:
+        """Return this rank's slot, and one for each state that it does not hold."""
+        own = self._first[self._slot]
+        return frozenset({self._slot} | (self.writers() - {own}))
+
+
+class ReplicaCheck(threading.Thread):
+    """Records what this rank holds, and learns which ranks hold the same.
+
+    Slot 0 compares the records of all ranks and writes the result, which the others read. Every
+    snapshot is checked again when it is completed (`outrider.snapshots.publish`).
+
+    Args:
+        identity: of this rank.
+        root: folder of all snapshots.
+        info: describes this rank.
+        on_compared: called with each new result.
+        plan: see `PeriodicSnapshots.plan`.
+    """
+
+    def __init__(
+        self,
+        identity: RankIdentity,
+        root: Path,
+        *,
+        info: Callable[[], replicas.RankInfo],
+        on_compared: Callable[[replicas.Holders], None],
+        plan: Callable[[replicas.Schedule, float], replicas.Schedule],
+    ) -> None:
+        super().__init__(name="outrider-replicas", daemon=True)
+        self._identity = identity
+        self._root = root
+        self._folder = job_folder(root, identity.job)
+        self._info = info
+        self._on_compared = on_compared
+        self._records: queue.SimpleQueue[replicas.StateRecord | None] = queue.SimpleQueue()
+        self._recorded = -1
+        self._recorded_at = 0.0
+        self._plan = plan
+        self._copies_key = secrets.token_hex(16)
+        self._holders = replicas.Holders()
+
+    def add(self, record: replicas.StateRecord) -> None:
+        """Queue a record of this rank's state."""
+        self._records.put(record)
+
+    def end(self) -> None:
+        """End the thread when its queue is empty."""
+        self._records.put(None)
+
+    def run(self) -> None:
+        """Write queued records; look after each for the result of the comparison."""
+        self._write(None)
+        pause: float | None = None
+        while True:
+            try:
+                record = self._records.get(timeout=pause)
+            except queue.Empty:
+                done = self._update()
+                pause = None if done else min(2 * (pause or _FIRST_PAUSE), _LONGEST_PAUSE)
+                continue
+            if record is None:
+                return
+            self._write(record)
+            self._update()  # with short steps the next record may come before the first pause ends
+            pause = _FIRST_PAUSE
+
+    def _write(self, record: replicas.StateRecord | None) -> None:
+        """Write a record; None: remove those of the attempt before, which may differ."""
+        try:
+            check_fence(self._root, self._identity.job, self._identity.fence)
+            if record is None:
+                replicas.remove_records(self._folder, self._identity.slot)
+            else:
+                replicas.record(self._folder, self._identity.slot, record, self._info())
+                self._recorded = record.step
+                self._recorded_at = time.monotonic()
+        except (OSError, SnapshotError) as error:
+            warn_once(
+                "replicas",
+                f"this rank's state cannot be recorded, so no other rank can replace it: {error}",
+            )
+
+    def _compare(self) -> replicas.Holders:
+        found = replicas.compare(self._folder, self._identity.world)
+        schedule = self._holders.schedule
+        if found.step != self._holders.step:
+            # The others double their pauses, so they may take as long again.
+            schedule = self._plan(schedule, _NOTICE_SECONDS + time.monotonic() - self._recorded_at)
+        return replace(found, copies_key=self._copies_key, schedule=schedule)
+
+    def _update(self) -> bool:
+        """Return whether the newest recorded step has been compared on all ranks."""
+        if self._identity.slot == 0:
+            try:
+                found = self._compare()
+                if found != self._holders:
+                    replicas.write_holders(self._folder, found)
+            except (UnknownReplicaError, OSError):
+                return False
+        else:
+            found = replicas.read_holders(self._folder, slot=self._identity.slot)
+        if found.step >= 0 and found != self._holders:
+            self._holders = found
+            self._on_compared(found)
+        return found.step >= self._recorded

@@ -1,0 +1,548 @@
+"""The training state of a rank: model, optimizer, scheduler, scaler, data position and sampler.
+
+The random generators belong to it too (`outrider.sdk.state.randomness`).
+"""
+
+import math
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from typing import Any, Final
+
+from outrider.sdk.log import info, warn_once
+from outrider.sdk.state import sharding, state_check
+from outrider.sdk.state.master_weights import PlainAttributes, adapt_optimizer
+from outrider.sdk.state.optimizers import AttachedOptimizer
+from outrider.sdk.state.randomness import SeedSource, megatron_tracker
+from outrider.sdk.state.sharding import is_sharded
+from outrider.sdk.state.small_objects import SmallObjects, SmallValues
+from outrider.snapshots import replicas
+from outrider.snapshots.errors import RestoreError, SnapshotError
+from outrider.snapshots.manifest import Fragment
+from outrider.snapshots.shard import StateDict, lay_out
+
+#: Smaller buffers are copied at every step; that is cheaper than to find out whether they changed.
+_LARGE_BYTES: Final = 1 << 20
+#: Steps in which a large buffer is compared with its copy, value by value.
+_COMPARED_STEPS: Final = 3
+#: Values that are compared in each later step.
+_COMPARED_VALUES: Final = 4096
+#: Of a data position, longer lists and arrays are not copied: they are orders of samples.
+_POSITION_VALUES_MAX: Final = 1 << 16
+#: Nor are the items of longer lists and dicts: they are samples that wait in a buffer.
+_POSITION_ITEMS_MAX: Final = 256
+
+
+class BufferCopies:
+    """Copies of buffers (batch statistics, attention masks) at the end of each step.
+
+    Unlike parameters, buffers change in the forward pass, when a copy beside the training may be
+    made. Large ones are mostly masks that never change: to copy 100 MB takes 46 ms.
+
+    PyTorch counts a tensor's changes, but not those made by some kernels (batch normalisation) or
+    through `.data`. In the first steps every large buffer is compared with its copy, later another
+    piece of it in each step. If it changed without being counted, it is always copied from then on.
+
+    Args:
+        buffers: (module, key in `module._buffers`) of each one.
+
+    Attributes:
+        copied_at: for each copy, the call of `update` that changed it last.
+    """
+
+    def __init__(self, buffers: Iterable[tuple[Any, str]]) -> None:
+        self._buffers = list(buffers)
+        self.copies: list[Any] = []
+        self.copied_at = [0] * len(self._buffers)
+        #: Kept, so that no buffer that replaces one of them gets the same address.
+        self._live: list[Any] = []
+        self._seen: list[tuple[int, int]] = []
+        self._uncounted: set[int] = set()
+        self._steps = 0
+
+    def update(self) -> None:
+        """Copy what may have changed since the last call."""
+        import torch
+
+        live = self._live = [module._buffers[key].detach() for module, key in self._buffers]
+        seen = [(one.data_ptr(), one._version) for one in live]
+        if not self.copies:
+            self.copies = [one.clone() for one in live]
+            self._seen = seen
+            return
+        self._steps += 1
+        changed = [index for index in range(len(live)) if self._changed(index, live[index], seen)]
+        self._seen = seen
+        for index in changed:
+            self.copied_at[index] = self._steps
+            kept = self.copies[index]
+            if kept.shape != live[index].shape or kept.dtype != live[index].dtype:
+                self.copies[index] = torch.empty_like(live[index])
+        if changed:
+            torch._foreach_copy_(
+                [self.copies[index] for index in changed], [live[index] for index in changed]
+            )
+
+    def _changed(self, index: int, buffer: Any, seen: list[tuple[int, int]]) -> bool:
+        # On a device the copy is cheap, and comparing values would make the training wait.
+        is_small = buffer.numel() * buffer.element_size() < _LARGE_BYTES
+        if is_small or buffer.device.type != "cpu" or index in self._uncounted:
+            return True
+        kept = self.copies[index]
+        if seen[index] != self._seen[index] or is_sharded(buffer):  # its `equal` is a collective
+            return True
+        if self._steps > _COMPARED_STEPS:
+            if not (buffer.is_contiguous() and kept.is_contiguous()):
+                return False
+            at = self._steps * _COMPARED_VALUES % buffer.numel()
+            buffer, kept = (one.view(-1)[at : at + _COMPARED_VALUES] for one in (buffer, kept))
+        if not buffer.equal(kept):
+            self._uncounted.add(index)
+        return index in self._uncounted
+
+
+#: DeepSpeed's engines, and what they count.
+_ENGINES: Final = ("DeepSpeedEngine", "PipelineEngine")
+_ENGINE_COUNTERS: Final = ("global_steps", "global_samples", "micro_steps", "skipped_steps")
+_MODULE_WRAPPERS: Final = ("DistributedDataParallel", "DataParallel", "Float16Module", *_ENGINES)
+_POSITION_LOST: Final = (
+    "its position is not saved: after a restore it starts from the beginning, and the resumed job "
+    "sees other data than one that was never stopped; torchdata's StatefulDataLoader has a "
+    "position (Accelerate: use_stateful_dataloader=True)"
+)
+
+
+class TrainingState:
+    """The job's objects. Each argument may be one object, a list or a dict of them, or None.
+
+    Parameters, moments and scaler change only while the motion mark is odd, so they are read when a
+    copy is made. What changes at other times is recorded on the training thread: data position,
+    sampler's epoch and buffers (batch statistics) by `record_step_end`, the rest through `small`.
+
+    Modules are asked for their tensors on the training thread only, by `list_tensors`; the side
+    thread reads that list. Calling a module's `state_dict` elsewhere would move the parameters of a
+    sharded one, or start collectives.
+
+    Attributes:
+        given_models: the models in their wrappers, such as DDP.
+        outdated: the optimizer has parameters that are not listed yet. The training thread lists
+            them at the end of the next step.
+        fragments: of each optimizer whose masters are saved in place of the parameters.
+    """
+
+    def __init__(
+        self,
+        *,
+        model: Any,
+        optimizer: Any,
+        scheduler: Any,
+        scaler: Any,
+        data: Any,
+        sampler: Any,
+        extra: Any,
+    ) -> None:
+        self.given_models = _by_name(model)
+        self.models = {name: unwrapped(module) for name, module in self.given_models.items()}
+        self.optimizers = {
+            f"{name}.{index}" if index else name: adapter
+            for name, one in _by_name(optimizer).items()
+            for index, adapter in enumerate(adapt_optimizer(one))
+        }
+        self.others = {
+            "scheduler": _by_name(scheduler),
+            "scaler": _by_name(scaler),
+            "extra": _by_name(extra),
+        }
+        self._counters = {
+            name: PlainAttributes(one, *_ENGINE_COUNTERS)
+            for name, one in self.given_models.items()
+            if type(one).__name__ in _ENGINES
+        }
+        #: Their values at the end of the last step.
+        self._counts: StateDict = {}
+        self._data = data
+        self._sampler = _sampler_of(data) if sampler is None else sampler
+        self.small = SmallObjects(self.others, self.optimizers)
+        if data is not None and not hasattr(data, "state_dict"):
+            self._data = None
+            warn_once("data", f"data: {type(data).__name__} has no state_dict, so {_POSITION_LOST}")
+        self._buffers = [
+            (module, key, f"{prefix}.{key}" if prefix else key, name)
+            for name, model_ in self.models.items()
+            for prefix, module in model_.named_modules()
+            for key in module._buffers
+            if key not in module._non_persistent_buffers_set and module._buffers[key] is not None
+        ]
+        self._buffer_copies = BufferCopies((module, key) for module, key, _, _ in self._buffers)
+        self._tensors: dict[tuple[str, str], StateDict] = {}
+        self._names: dict[int, str] = {}
+        #: Tensors that an optimizer trains and no attached module has: master copies.
+        self._masters: dict[str, Mapping[str, Any]] = {}
+        #: Modules whose tensors are listed and loaded without their `state_dict`.
+        self._in_place: set[tuple[str, str]] = set()
+        self._samples: list[Any] = []
+        self.fragments: dict[str, list[Fragment]] = {}
+        self.outdated = False
+
+    @property
+    def data(self) -> Any:
+        """What has the data's position; None: nothing has."""
+        return self._data
+
+    @property
+    def sampler(self) -> Any:
+        """The attached sampler, or else the loader's if it has an epoch; None: there is none."""
+        return self._sampler
+
+    def why_not_saved(self) -> str:
+        """Return why this rank's state cannot be saved; empty: it can.
+
+        Lists the tensors as well. For the training thread only.
+        """
+        why = state_check.why_not_saved(self._modules().values(), self.optimizers.values())
+        if why:
+            return why
+        try:
+            self.list_tensors()
+        except SnapshotError as error:
+            return str(error)
+        return ""
+
+    def list_tensors(self) -> None:
+        """List parameters and buffers by name, for copies beside the training.
+
+        For the training thread only.
+
+        Raises:
+            SnapshotError: a module computes values in its `state_dict`, which must not be called
+                beside the training.
+        """
+        tensors = {}
+        derived = {id(one) for each in self.optimizers.values() for one in each.derived()}
+        for key, module in self._modules().items():
+            if any(
+                is_sharded(one) or id(one) in derived or hasattr(one, "ds_tensor")
+                for one in sharding.named_parameters(module).values()
+            ):
+                self._in_place.add(key)
+                tensors[key] = sharding.list_tensors(module, derived)
+                continue
+            own = {id(tensor) for tensor in (*module.parameters(), *module.buffers())}
+            tensors[key] = dict(module.state_dict(keep_vars=True))
+            for name, tensor in tensors[key].items():
+                # None: an extra state that holds nothing (Megatron).
+                if tensor is not None and id(tensor) not in own:
+                    raise SnapshotError(
+                        f"{name} is computed by the model's state_dict(), "
+                        "which is not called beside the training"
+                    )
+        self._tensors = tensors
+        # Of shared parameters the first name counts, as in torch's `get_optimizer_state_dict`.
+        self._names = {
+            id(tensor): f"model/{model}/{name}"
+            for (kind, model), table in reversed(tensors.items())
+            if kind == "model"
+            for name, tensor in reversed(table.items())
+        }
+        listed = {id(tensor) for table in tensors.values() for tensor in table.values()}
+        self._masters = {
+            name: {
+                str(index): parameter
+                for index, parameter in enumerate(optimizer.trained())
+                if id(parameter) not in listed
+            }
+            for name, optimizer in self.optimizers.items()
+        }
+        self.fragments = {
+            name: self._fragments_of(optimizer)
+            for name, optimizer in self.optimizers.items()
+            if optimizer.derived()
+        }
+        self._samples = [one for each in self.optimizers.values() for one in each.trained()[:1]]
+        self.outdated = False
+
+    def _fragments_of(self, optimizer: AttachedOptimizer) -> list[Fragment]:
+        try:
+            return optimizer.fragments(self.models.values())
+        except Exception as error:  # only the export needs them
+            info(f"snapshots of this job cannot be exported: {error!r}")
+            return []
+
+    def _modules(self) -> dict[tuple[str, str], Any]:
+        """Return models, and modules such as averages, by kind and name."""
+        objects = {"model": self.models, **self.others}
+        return {
+            (kind, name): one
+            for kind, named in objects.items()
+            for name, one in named.items()
+            if kind == "model" or hasattr(one, "named_parameters")
+        }
+
+    @property
+    def buffer_names(self) -> list[str]:
+        """Names, as in a shard, of the models' tensors that are not trained."""
+        return [f"model/{name}/{full}" for _, _, full, name in self._buffers]
+
+    def buffer_versions(self) -> dict[str, int]:
+        """Return a number for each of `buffer_names` that changes whenever its values do."""
+        return dict(zip(self.buffer_names, self._buffer_copies.copied_at, strict=False))
+
+    @property
+    def parameter_names(self) -> dict[str, list[str]]:
+        """For each optimizer, the names of its parameters as in a shard, in the order of its state.
+
+        Programs that read a snapshot without the model need them.
+        """
+        return {
+            name: [self._names.get(id(parameter), "") for parameter in optimizer.trained()]
+            for name, optimizer in self.optimizers.items()
+        }
+
+    @property
+    def is_sharded(self) -> bool:
+        """Whether this rank has parts of parameters (DTensor) or of their masters only."""
+        partitioned = any(one.is_partitioned for one in self.optimizers.values())
+        return partitioned or any(map(sharding.has_sharded_parameters, self.models.values()))
+
+    def seed_source(self, world: int) -> SeedSource:
+        """Return from what the seeds of each step are derived in this job.
+
+        Args:
+            world: ranks of the job.
+        """
+        if megatron_tracker() is not None:
+            return "saved"
+        models = self.given_models.values()
+        if world == 1 or all(sharding.is_data_parallel(one, world) for one in models):
+            return "slot"
+        return "saved" if any(map(sharding.is_tensor_parallel, self.models.values())) else "rank"
+
+    @property
+    def needs_every_rank(self) -> bool:
+        """Whether ranks share a layer, so that none may go on with another random state."""
+        parallel = any(map(sharding.is_tensor_parallel, self.models.values()))
+        return parallel or megatron_tracker() is not None
+
+    @property
+    def has_scaler(self) -> bool:
+        return bool(self.others["scaler"])
+
+    def scaler_updates(self) -> int:
+        """Return a number that grows with each update of a gradient scaler.
+
+        A scaler may skip the optimizer's step, but never its own update.
+        """
+        if not self.others["scaler"]:
+            return 0
+        scales = (getattr(one, "_scale", None) for one in self.others["scaler"].values())
+        return sum(getattr(scale, "_version", 0) for scale in scales)
+
+    def parameters_count(self) -> int:
+        """Return how many values of parameters, masters and buffers this rank has."""
+        tables = [*self._tensors.values(), *self._masters.values()]
+        found = (one for table in tables for one in table.values() if one is not None)
+        return sum((one._local_tensor if is_sharded(one) else one).numel() for one in found)
+
+    def module_tensors(self) -> list[StateDict] | None:
+        """Return the tensors of each module; None: another large object has a state of its own."""
+        known = {*self._tensors, *self.small.capture()}
+        others = ((kind, name) for kind in ("scheduler", "extra") for name in self.others[kind])
+        if self._counters or not known.issuperset(others):
+            return None
+        return list(self._tensors.values())
+
+    def frozen_count(self) -> int:
+        """Return how many of the optimizers' tensors get no gradient."""
+        trained = (one for each in self.optimizers.values() for one in each.trained())
+        return sum(not one.requires_grad for one in trained)
+
+    def version(self) -> list[int]:
+        """Return a value that changes when trained parameters are overwritten, by a sample."""
+        return [one._version for one in self._samples]
+
+    def scheduler_step(self) -> int | None:
+        """Return the first scheduler's step count, if it has one."""
+        for scheduler in self.others["scheduler"].values():
+            return getattr(scheduler, "last_epoch", None)
+        return None
+
+    def learning_rate(self) -> float:
+        """Return the first optimizer's first learning rate.
+
+        NaN if it is not a plain number: reading a tensor may wait for the device.
+        """
+        for optimizer in self.optimizers.values():
+            groups = getattr(optimizer.inner, "param_groups", None)
+            rate = groups[0].get("lr") if groups else None
+            return rate if isinstance(rate, float) else math.nan
+        return math.nan
+
+    def record_step_end(self) -> tuple[Any, int | None]:
+        """Copy the buffers; return the data's position and the sampler's epoch."""
+        if self._buffers:
+            self._buffer_copies.update()
+        if self._counters:
+            self._counts = {name: one.state_dict() for name, one in self._counters.items()}
+        data = None
+        # torchdata would make an iterator, and draw a seed for it.
+        if self._data is not None and not _has_no_iterator(self._data):
+            try:
+                data = detached(self._data.state_dict())
+            except Exception as error:
+                kind = type(self._data).__name__
+                warn_once(
+                    "data", f"data: {kind}.state_dict() failed ({error!r}), so {_POSITION_LOST}"
+                )
+                self._data = None
+        return data, getattr(self._sampler, "epoch", None)
+
+    def tree(self) -> StateDict:
+        """Return the state as a tree of tensors and plain values.
+
+        No tensor is copied and no module is called.
+        """
+        tree = self.trained()
+        tree["counters"] = self._counts
+        for kind, objects in self.others.items():
+            tree[kind] = {
+                name: dict(self._tensors[kind, name])
+                if (kind, name) in self._tensors
+                else one.state_dict()
+                for name, one in objects.items()
+            }
+        return tree
+
+    def trained(self) -> StateDict:
+        """Return the models' and optimizers' part of the tree.
+
+        Raises:
+            SnapshotError: the optimizer has new parameters that are not listed yet.
+        """
+        tables = [*self._tensors.values(), *self._masters.values()]
+        listed = {id(tensor) for table in tables for tensor in table.values()}
+        optimizers = self.optimizers.values()
+        if not all(id(one) in listed for each in optimizers for one in each.trained()):
+            self.outdated = True
+            raise SnapshotError(
+                "the model has new parameters; they are saved from the next step on"
+            )
+        models = {name: dict(self._tensors["model", name]) for name in self.models}
+        for (_, _, full, name), copy in zip(
+            self._buffers, self._buffer_copies.copies, strict=False
+        ):
+            models[name][full] = copy
+        tree: StateDict = {"model": models}
+        tree["optimizer"] = {
+            name: optimizer.state_dict() for name, optimizer in self.optimizers.items()
+        }
+        tree["masters"] = {name: dict(table) for name, table in self._masters.items() if table}
+        return tree
+
+    def fingerprint(self, data: Any) -> str:
+        """Return a digest that ranks share only if they hold the same state.
+
+        It covers parameters, moments and data position.
+
+        Raises:
+            SnapshotError: the state has values that cannot be saved.
+        """
+        tree = {**self.trained(), "data": replicas.shared_position(data)}
+        return state_check.fingerprint(lay_out(tree), self.buffer_names)
+
+    def load(self, tree: Mapping[str, Any], data: Any, epoch: int | None) -> None:
+        """Load a saved state into the job's objects.
+
+        Raises:
+            RestoreError: the state does not fit the objects.
+        """
+        for name, masters in self._masters.items():
+            sharding.load_tensors(masters, tree.get("masters", {}).get(name, {}))
+        kinds: Mapping[str, Mapping[str, Any]] = {
+            "model": self.models,
+            "optimizer": self.optimizers,
+            **self.others,
+        }
+        for kind, objects in kinds.items():
+            if tree[kind].keys() != objects.keys():
+                saved = ", ".join(tree[kind]) or "none"
+                attached = ", ".join(objects) or "none"
+                raise RestoreError(f"the snapshot has as {kind}: {saved}; attached are: {attached}")
+            for name, one in objects.items():
+                try:
+                    self._load_one(kind, name, one, tree[kind][name])
+                except (RuntimeError, ValueError, KeyError, TypeError) as error:
+                    reason = " ".join(str(error).split())[:300]
+                    raise RestoreError(
+                        f"the snapshot's {kind} does not fit the attached one: {reason}"
+                    ) from None
+        for name, counters in self._counters.items():
+            counters.load_state_dict(tree["counters"][name])
+        if self._sampler is not None and epoch is not None:
+            self._sampler.set_epoch(epoch)
+        if self._data is not None and data is not None:
+            self._data.load_state_dict(data)
+        self._counts = tree.get("counters", {})
+        self._buffer_copies.update()  # the next forward pass changes them
+
+    def load_small(self, values: SmallValues, keys: Collection[tuple[str, str]]) -> None:
+        """Set some of the schedulers, learning rates and counters to recorded values."""
+        self.small.apply(values, keys, self._load_one)
+
+    def _load_one(self, kind: str, name: str, one: Any, saved: Any) -> None:
+        if (kind, name) in self._in_place:
+            sharding.drop_gathered(one)
+            sharding.load_tensors(self._tensors[kind, name], saved)
+            return
+        if type(one).__name__ == "OptimizerParamScheduler":
+            one.num_steps = 0  # Megatron's adds the saved steps to those it has
+        one.load_state_dict(saved)
+
+
+def detached(position: Any) -> Any:
+    """Return a data position that stays as it is: a loader may hand out its live counters."""
+    if isinstance(position, dict):
+        if len(position) > _POSITION_ITEMS_MAX:
+            return dict(position)
+        return {key: detached(one) for key, one in position.items()}
+    if isinstance(position, bytearray):
+        return bytes(position)
+    if isinstance(position, list | tuple):
+        if len(position) <= _POSITION_ITEMS_MAX:
+            return (list if isinstance(position, list) else tuple)(map(detached, position))
+        return position[:] if len(position) <= _POSITION_VALUES_MAX else position
+    if hasattr(position, "shape") and math.prod(position.shape) <= _POSITION_VALUES_MAX:
+        return position.clone() if hasattr(position, "clone") else position.copy()
+    return position
+
+
+def unwrapped(module: Any) -> Any:
+    """Return the module inside DistributedDataParallel and the like, or compile."""
+    while True:
+        if hasattr(module, "_orig_mod"):
+            module = module._orig_mod
+        elif type(module).__name__ in _MODULE_WRAPPERS:
+            module = module.module
+        else:
+            return module
+
+
+def _has_no_iterator(loader: Any) -> bool:
+    attributes = getattr(loader, "__dict__", {})
+    return "next_iter_state" in attributes and attributes.get("_iterator") is None
+
+
+def _sampler_of(loader: Any) -> Any:
+    attributes = getattr(loader, "__dict__", {})
+    batches = attributes.get("batch_sampler")
+    for one in (attributes.get("sampler"), batches, getattr(batches, "sampler", None)):
+        if hasattr(one, "set_epoch") and isinstance(getattr(one, "epoch", None), int):
+            return one
+    return None
+
+
+def _by_name(objects: Any) -> dict[str, Any]:
+    if objects is None:
+        return {}
+    if isinstance(objects, Mapping):
+        return dict(objects)
+    if isinstance(objects, Sequence):
+        return {str(index): one for index, one in enumerate(objects)}
+    return {"main": objects}

@@ -1,0 +1,1 @@
+"""What a rank finds out about itself and reports: progress, figures, stacks and failures."""

@@ -1,0 +1,201 @@
+"""Measure a rank's own work, and find which ranks have the same, without code in the script.
+
+Own work is the part of the forward pass in which a rank waits for no other: that of a
+DistributedDataParallel model, of a stage of `torch.distributed.pipelining`, and of FSDP2 between
+its gathers of parameters. Their methods are replaced in their classes, once. On a device the times
+are those between marks in its stream, and are read when it has passed them.
+"""
+
+import contextlib
+import functools
+import math
+import re
+import sys
+import time
+import zlib
+from collections import deque
+from collections.abc import Callable, Collection, Iterable
+from typing import Any, Final
+
+from outrider.sdk.devices import graph_captures
+from outrider.sdk.devices.device import CopyDevice, Mark
+from outrider.sdk.log import warn_once
+from outrider.sdk.state import sharding
+
+#: Parts of a step that are timed; each costs two events on a device.
+_PARTS_MAX: Final = 256
+#: Steps that a device may be behind.
+_STEPS_MAX: Final = 8
+_DIGITS: Final = re.compile(r"\d+")
+
+_Time = Mark | float
+#: Gets the calls of the replaced methods: that of the run which began to train last.
+_active: "OwnWork | None" = None
+
+
+class OwnWork:
+    """The own work of one rank. For the training thread.
+
+    Attributes:
+        stage: a number that the ranks with the same work share; 0: not known.
+    """
+
+    def __init__(self, device: CopyDevice) -> None:
+        self.stage = 0
+        self._device = device
+        self._kind: str = getattr(device.first, "type", "cpu")
+        self._stage_index: int | None = None
+        #: The object whose forward pass contains the others.
+        self._outer: object = None
+        self._began: _Time | None = None
+        self._parts: list[tuple[_Time, _Time]] = []
+        self._steps: deque[list[tuple[_Time, _Time]]] = deque(maxlen=_STEPS_MAX)
+
+    def start(self, models: Collection[Any], trained: Callable[[], Iterable[Any]]) -> None:
+        """Begin to measure, after the first step: all frameworks are loaded by then."""
+        global _active  # noqa: PLW0603 - the classes are those of the whole process
+        dist = sys.modules.get("torch.distributed")
+        if dist is None or not (dist.is_available() and dist.is_initialized()):
+            return
+        try:
+            self.stage = _number(_structure(models, trained()))
+            _install()
+            _active = self
+        except Exception as error:  # a script may attach anything
+            warn_once("own work", f"the own work of this rank is not measured: {error!r}")
+
+    def stop(self) -> None:
+        """Measure no more."""
+        global _active  # noqa: PLW0603
+        if _active is self:
+            _active = None
+        self._parts = []
+        self._steps.clear()
+
+    def pop_seconds(self) -> float | None:
+        """End a step; return the own work of the newest one that the device has finished."""
+        self._outer = self._began = None
+        if self._parts:
+            self._steps.append(self._parts)
+            self._parts = []
+        if not self._steps:
+            return None
+        done = []
+        with contextlib.suppress(Exception):  # a broken device; the script finds that
+            while self._steps and _has_passed(self._steps[0][-1][1]):
+                done = self._steps.popleft()
+        seconds = sum(_seconds(began, ended) for began, ended in done)
+        return seconds if done and math.isfinite(seconds) else None
+
+    def replica_begins(self, model: Any) -> None:
+        """Note that a DistributedDataParallel model has exchanged its buffers."""
+        # A smaller group is that of a stage, whose forward pass may wait for the one before.
+        if model.process_group.size() == sys.modules["torch.distributed"].get_world_size():
+            self.begin(model)
+
+    def stage_begins(self, stage: Any) -> None:
+        """Note that a stage of a pipeline has its input. A rank may have several."""
+        if self._stage_index is None or stage.stage_index < self._stage_index:
+            self._stage_index = stage.stage_index
+            self.stage = stage.stage_index + 1
+        self.begin(stage)
+
+    def begin(self, owner: Any) -> None:
+        """Note that a forward pass goes on with all that it needs of other ranks."""
+        torch = sys.modules["torch"]
+        # An activation checkpoint repeats a part of the pass within the backward one.
+        is_forward = torch.is_grad_enabled() and torch._C._current_graph_task_id() < 0
+        if is_forward and torch.device(owner.device).type == self._kind:
+            self._outer = self._outer or owner
+            if self._began is None and len(self._parts) < _PARTS_MAX:
+                self._began = self._now()
+
+    def pause(self, _: object = None) -> None:
+        """Note that the rank is about to wait for others."""
+        if self._began is not None and (ended := self._now()) is not None:
+            self._parts.append((self._began, ended))
+        self._began = None
+
+    def end(self, owner: object) -> None:
+        """Note the end of a forward pass."""
+        if owner is self._outer:
+            self._outer = None
+            self.pause()
+
+    def _now(self) -> _Time | None:
+        if self._device.first is None:
+            return time.monotonic()
+        return None if graph_captures.is_active() else self._device.mark()
+
+
+def _has_passed(moment: _Time) -> bool:
+    return not isinstance(moment, Mark) or moment.has_passed()
+
+
+def _seconds(began: Any, ended: _Time) -> float:
+    return ended.seconds_since(began) if isinstance(ended, Mark) else ended - float(began)
+
+
+def _structure(models: Collection[Any], trained: Iterable[Any]) -> list[str]:
+    """Describe the layers of this rank, in words that do not depend on its place among equals."""
+    if not models:
+        return [str(tuple(one.shape)) for one in trained if sharding.is_sharded(one)]
+    named = [pair for model in models for pair in sharding.named_parameters(model).items()]
+    # The first FSDP gives each rank other pieces. A DTensor's shape is that of the whole.
+    has_shapes = not any("_fsdp_wrapped_module" in name for name, _ in named)
+    return [f"{_DIGITS.sub('', name)}{tuple(one.shape) * has_shapes}" for name, one in named]
+
+
+def _number(structure: list[str]) -> int:
+    return zlib.crc32(" ".join(sorted(structure)).encode()) | 1 << 31
+
+
+def _install() -> None:
+    counters = getattr(sys.modules.get("torch._dynamo.utils"), "counters", {})
+    if not counters.get("stats"):  # compiled code would be compiled again
+        replica = "torch.nn.parallel.distributed", "DistributedDataParallel"
+        _replace(*replica, "_pre_forward", after=OwnWork.replica_begins)
+        _replace(*replica, "_post_forward", before=OwnWork.end)
+    shards = "torch.distributed.fsdp._fully_shard._fsdp_param_group", "FSDPParamGroup"
+    _replace(*shards, "pre_forward", before=OwnWork.pause, after=OwnWork.begin)
+    _replace(*shards, "post_forward", before=OwnWork.end)
+    stage = "torch.distributed.pipelining.stage", "_PipelineStageBase"
+    _replace(*stage, "forward_maybe_with_nosync", before=OwnWork.stage_begins, after=OwnWork.end)
+
+
+_Hook = Callable[[OwnWork, Any], None]
+
+
+def _replace(
+    module: str, kind: str, name: str, *, before: _Hook | None = None, after: _Hook | None = None
+) -> None:
+    """Call hooks around a method, if the script has loaded it and this version has it."""
+    import torch
+
+    owner = getattr(sys.modules.get(module), kind, None)
+    plain = getattr(owner, name, None)
+    if plain is None or hasattr(plain, "is_timed"):
+        return
+    # Within compiled code, too, it runs as it stands.
+    call = getattr(torch, "_disable_dynamo", lambda same: same)(_call)
+
+    @functools.wraps(plain)
+    def method(target: Any, *arguments: Any, **named: Any) -> Any:
+        if before is not None:
+            call(before, target)
+        result = plain(target, *arguments, **named)
+        if after is not None:
+            call(after, target)
+        return result
+
+    vars(method)["is_timed"] = True
+    setattr(owner, name, method)
+
+
+def _call(hook: _Hook, target: Any) -> None:
+    if (work := _active) is not None:
+        try:
+            hook(work, target)
+        except Exception as error:  # monitoring must not stop the training
+            work.stop()
+            warn_once("own work", f"the own work of this rank is not measured: {error!r}")

@@ -1,0 +1,270 @@
+"""Progress of one rank: written by the training thread, read by the side thread.
+
+No locks: each attribute has one writer and is replaced as a whole.
+"""
+
+import collections
+import math
+import mmap
+import threading
+import time
+from collections.abc import Callable, Mapping, Sequence
+from types import MappingProxyType
+from typing import Any, Final, NamedTuple
+
+from outrider.protocol import cells, progress_page
+from outrider.sdk.devices.device import Mark
+from outrider.sdk.log import warn_once
+from outrider.sdk.state.small_objects import SmallValues
+from outrider.sdk.watch import loader_time
+from outrider.sdk.watch.device_progress import DeviceProgress, QueuedPhase, QueuedStep
+from outrider.sdk.watch.failures import StepFailure
+
+#: Durations from which the median step is computed.
+_DURATIONS_MAX: Final = 64
+_TRAIN: Final = cells.PHASE_CODES.index("train")
+_NO_FIGURES: Final = (math.nan,) * len(cells.FIGURES)
+_OF_GRADIENTS: Final = (cells.FIGURES.index("loss"), cells.FIGURES.index("grad_norm"))
+_LR: Final = cells.FIGURES.index("lr")
+_DATA_SECONDS: Final = cells.FIGURES.index("data_s")
+
+
+class Boundary(NamedTuple):
+    """What a copy needs from the end of the last step in which the optimizer ran.
+
+    The training thread records it, because the next step changes it. `step` is -1 before the first.
+    `small` and `parts` are described in `outrider.sdk.state.loop_state`, `version` in
+    `TrainingState`.
+    """
+
+    step: int = -1
+    data: Any = None
+    epoch: int | None = None
+    small: SmallValues = MappingProxyType({})
+    parts: Mapping[str, bytes] = MappingProxyType({})
+    loss: float | None = None
+    losses: tuple[float, ...] = ()
+    version: list[int] | None = None
+    probe: list[float] | None = None
+
+
+class Progress:
+    """Steps, phase, reported figures and failure of one rank.
+
+    Attributes:
+        page: writer of the host's progress; on the CPU that is the one that the agent sees.
+        finished: the host's last step, also if an earlier attempt finished it; -1: none.
+        restored_on_disk: the restored step, if the shared folder has its snapshot; -1: none.
+        boundary: state at the end of the last step that can be saved.
+        failure: the exception that left a step.
+        released: set when the training thread may let that exception end the process.
+        ending: the last snapshot after SIGTERM is being written; then the process ends.
+    """
+
+    def __init__(self) -> None:
+        self.memory: mmap.mmap = progress_page.private_page()
+        self.page = progress_page.Writer(self.memory)
+        self.finished = -1
+        self.restored_on_disk = -1
+        self.boundary = Boundary()
+        self.failure: StepFailure | None = None
+        self.ending = False
+        self.released = threading.Event()
+        self._durations: collections.deque[int] = collections.deque(maxlen=_DURATIONS_MAX)
+        self._begin_ns = 0
+        #: End of the step before; 0 after another phase.
+        self._previous_end_ns = 0
+        self._figures: tuple[float, ...] = _NO_FIGURES
+        self._nans = 0
+        self._device: DeviceProgress | None = None
+        self._shown = self.page
+
+    def follow_device(self, on_update: Callable[[int], None]) -> None:
+        """Show a device's progress in place of the host's. Call it before anything else.
+
+        Args:
+            on_update: called with `completed` whenever the device was asked.
+        """
+        self._device = DeviceProgress(
+            self.memory, self._durations, lambda: on_update(self.completed)
+        )
+        self._shown = self._device.page
+        self.page = progress_page.Writer(progress_page.private_page())
+
+    def update(self) -> None:
+        """Show what a device has finished meanwhile. For any thread."""
+        if self._device is not None:
+            self._device.update()
+
+    @property
+    def completed(self) -> int:
+        """The last step that the device has finished, as of the last `update`."""
+        finished = self.finished
+        unfinished = None if self._device is None else self._device.unfinished()
+        return finished if unfinished is None else unfinished - 1
+
+    @property
+    def shows_training(self) -> bool:
+        """Whether the device is in the phase `train`."""
+        return self._shown.phase == _TRAIN
+
+    @property
+    def training(self) -> bool:
+        """Whether the host is in the phase `train`."""
+        return self.page.phase == _TRAIN
+
+    @property
+    def last_progress_ns(self) -> int:
+        """When the device ended its last step or began its phase, whichever was later."""
+        return max(self._shown.end_ns, self._shown.phase_ns)
+
+    @property
+    def in_flight(self) -> int | None:
+        """The step that has begun and not ended."""
+        return self.finished + 1 if self._begin_ns > self.page.end_ns else None
+
+    def durations(self) -> Sequence[int]:
+        """Return the durations of the last steps of this attempt, in nanoseconds."""
+        return list(self._durations.copy())
+
+    def move_to(self, memory: mmap.mmap) -> None:
+        """Continue on the agent's page. Called by the side thread."""
+        self._shown.move_to(memory)
+        self.memory = memory
+
+    def set_phase(self, phase: cells.Phase, now_ns: int) -> None:
+        """Record another phase, or progress within the same one."""
+        self.page.set_phase(phase, now_ns)
+        if self._device is not None:
+            self._device.host_step = None
+            self._device.add(QueuedPhase(phase, now_ns))
+            self._device.update()
+
+    def end_run(self, now_ns: int) -> None:
+        """Record the phase `end`, also if a device hangs."""
+        self.page.set_phase("end", now_ns)
+        if self._device is not None:
+            self._device.close(now_ns)
+
+    def enter_train(self, now_ns: int) -> None:
+        """Record that the phase `train` begins."""
+        self.set_phase("train", now_ns)
+        self._previous_end_ns = 0
+
+    def begin_step(self, now_ns: int) -> None:
+        """Record that the next step begins."""
+        self._begin_ns = now_ns
+        self.page.begin(self.finished + 1, now_ns)
+        if self._device is not None:
+            self._device.host_step = self.finished + 1, now_ns
+            self._device.update()
+
+    def report(self, values: tuple[Any, ...]) -> None:
+        """Add figures of the step in flight, in the order of `cells.FIGURES`."""
+        self._figures, self._nans = merge_figures(self._figures, self._nans, values)
+
+    def has_reported(self, name: str) -> bool:
+        """Return whether the step in flight has a number for one of `cells.FIGURES`."""
+        return not math.isnan(self._figures[cells.FIGURES.index(name)])
+
+    def observe(self, unchanged: int | None, stage: int, reference_loss: float) -> None:
+        """Show what the SDK has observed itself with the next finished step."""
+        self._shown.observe(unchanged, stage, reference_loss)
+
+    def has_diverged(self) -> bool:
+        """Return whether the step in flight has reported a loss or a norm that is not finite."""
+        figures = self._figures
+        return figures is not _NO_FIGURES and any(
+            self._nans >> index & 1 or math.isinf(figures[index]) for index in _OF_GRADIENTS
+        )
+
+    def pop_figures(self, learning_rate: Callable[[], float]) -> tuple[tuple[float, ...], int]:
+        """Return and reset the step's figures; measure `lr` if it was not reported.
+
+        Returns:
+            The figures, and the bits of those that were reported as NaN.
+        """
+        figures = self._figures
+        nans = self._nans
+        self._figures = _NO_FIGURES
+        self._nans = 0
+        if math.isnan(figures[_LR]) and not nans >> _LR & 1:
+            figures = (*figures[:_LR], learning_rate(), *figures[_LR + 1 :])
+        return figures, nans
+
+    def end_step(self, figures: tuple[float, ...], nans: int, ended: Mark | None = None) -> None:
+        """Record that the host has ended its step; measure `data_s` if it was not reported.
+
+        Args:
+            figures, nans: from `pop_figures`.
+            ended: where the step ends on a device.
+        """
+        step = self.finished + 1
+        now = time.monotonic_ns()
+        previous = self._previous_end_ns
+        fetches = []
+        has_fetched = 0 < previous < loader_time.last_end_ns
+        if has_fetched and math.isnan(figures[_DATA_SECONDS]) and not nans >> _DATA_SECONDS & 1:
+            fetches = loader_time.fetches_since(previous)
+        if self._device is not None and ended is not None:
+            self._device.add(
+                QueuedStep(step, self._begin_ns, now, bool(previous), ended, figures, nans, fetches)
+            )
+            self._device.host_step = None
+        else:
+            self._durations.append(now - (previous or self._begin_ns))
+            if fetches:
+                seconds = loader_time.seconds_after(fetches, previous)
+                figures = (*figures[:_DATA_SECONDS], seconds, *figures[_DATA_SECONDS + 1 :])
+        self.finished = step
+        self.page.end(step, self._begin_ns, now, figures, nans)
+        self._previous_end_ns = now
+
+
+def merge_figures(
+    figures: tuple[float, ...], nans: int, values: tuple[Any, ...]
+) -> tuple[tuple[float, ...], int]:
+    """Return a step's figures, and which are a reported NaN, after another report.
+
+    Args:
+        figures: those reported before; NaN: none.
+        nans: bits of the figures that were reported as NaN.
+        values: in the order of `cells.FIGURES`; None leaves a figure as it is.
+    """
+    numbers = list(figures)
+    for index, value in enumerate(values):
+        if value is None:
+            continue
+        number = to_number(cells.FIGURES[index], value)
+        if number is not None:
+            numbers[index] = number
+            nans = nans | 1 << index if math.isnan(number) else nans & ~(1 << index)
+    return tuple(numbers), nans
+
+
+def to_number(name: str, value: Any) -> float | None:
+    """Return a reported value as a number; None and a warning if it is not one.
+
+    NaN and infinity are numbers. A tensor of one number in the CPU's memory is read. One on a
+    device
+    is refused: to read it would hold up the training until the device has computed it.
+    """
+    if type(value) is float:
+        return value
+    device = getattr(value, "device", None)
+    if getattr(device, "type", "cpu") != "cpu":
+        warn_once(
+            "device",
+            f"step.report({name}=..): a tensor on {device} is not read, because the training would "
+            f"have to wait for it; report a plain number, such as {name}.item() where the script "
+            "waits for it anyway",
+        )
+        return None
+    try:
+        return float(value.detach() if hasattr(value, "detach") else value)
+    except (TypeError, ValueError, RuntimeError, OverflowError):
+        warn_once(
+            f"figure {name}",
+            f"step.report({name}=..): ignored: a {type(value).__name__} is not a single number",
+        )
+        return None

@@ -1,0 +1,115 @@
+"""Give the agent the stack of the training thread when the job stands.
+
+A thread of its own answers on a second connection, so it answers while the side thread waits for a
+device. It cannot run while C code keeps the interpreter's lock. Then the agent sends `SIGNAL`, and
+faulthandler writes the stack to the same connection. The signal comes second because reading the
+frames of a thread that executes Python is not safe without the lock.
+"""
+
+import contextlib
+import dis
+import faulthandler
+import os
+import select
+import signal
+import socket
+import sys
+import threading
+from types import FrameType
+from typing import Final
+
+from outrider.system.safe_paths import check_listener
+
+#: A process without a handler ignores it.
+SIGNAL: Final = signal.SIGURG
+#: As many as faulthandler writes.
+_FRAMES_MAX: Final = 100
+_LOADS: Final = ("LOAD_METHOD", "LOAD_ATTR", "LOAD_GLOBAL", "LOAD_NAME", "LOAD_FAST", "LOAD_DEREF")
+
+
+class StackReporter(threading.Thread):
+    """Answers an agent's requests until it closes the connection.
+
+    Args:
+        path: the agent's socket.
+        training_thread: its identifier.
+    """
+
+    def __init__(self, path: str, training_thread: int) -> None:
+        super().__init__(name="outrider-stack", daemon=True)
+        self.path = path
+        self.training_thread = training_thread
+
+    def run(self) -> None:
+        """Connect and answer. Without a connection the agent reports no stack of this rank."""
+        with contextlib.suppress(OSError), socket.socket(socket.AF_UNIX) as connection:
+            connection.connect(self.path)
+            check_listener(connection)
+            connection.sendall(b'{"hello": "stack"}\n')
+            connection.setblocking(False)  # a signal handler must never wait for the agent
+            is_ours = not _has_handler(SIGNAL)
+            if is_ours:
+                faulthandler.register(SIGNAL, connection.fileno(), all_threads=False)
+            try:
+                self._answer(connection)
+            finally:
+                if is_ours:
+                    faulthandler.unregister(SIGNAL)
+
+    def _answer(self, connection: socket.socket) -> None:
+        requests = select.poll()
+        requests.register(connection, select.POLLIN)
+        while requests.poll() and connection.recv(4096):
+            text = format_stack(sys._current_frames().get(self.training_thread))
+            with contextlib.suppress(BlockingIOError):
+                connection.send(text.encode("utf-8", "replace"))
+
+
+def report_stacks(path: str, training_thread: int) -> None:
+    """Answer the requests of the agent at `path` from now on; one thread serves the process."""
+    for thread in threading.enumerate():
+        if isinstance(thread, StackReporter) and thread.path == path:
+            thread.training_thread = training_thread
+            return
+    with contextlib.suppress(RuntimeError):  # no thread can be started
+        StackReporter(path, training_thread).start()
+
+
+def format_stack(frame: FrameType | None) -> str:
+    """Return a stack in faulthandler's form. No source file is read: its mount may hang.
+
+    A function without a frame, such as `Tensor.item` or `time.sleep`, is added as the innermost
+    one, with the file and line of its call.
+    """
+    calls: list[tuple[FrameType, str]] = []
+    if frame is not None and (callee := _callee(frame)):
+        calls.append((frame, callee))
+    while frame is not None and len(calls) < _FRAMES_MAX:
+        calls.append((frame, frame.f_code.co_name))
+        frame = frame.f_back
+    return "".join(
+        f'  File "{one.f_code.co_filename}", line {one.f_lineno or 0} in {function}\n'
+        for one, function in calls
+    )
+
+
+def _callee(frame: FrameType) -> str:
+    """Return the name that a frame is calling; empty if it is not in a call."""
+    at = frame.f_lasti
+    done = [one for one in dis.get_instructions(frame.f_code) if one.offset <= at]
+    if not done or "CALL" not in done[-1].opname or (call := done[-1].positions) is None:
+        return ""
+    # The callee is the last name loaded by an expression that begins where the call does.
+    begins = (call.lineno, call.col_offset)
+    for one in reversed(done):
+        place = one.positions
+        if one.opname in _LOADS and place and (place.lineno, place.col_offset) == begins:
+            return str(one.argval)
+    return ""
+
+
+def _has_handler(number: int) -> bool:
+    """Return whether any code of this process handles a signal; Go's runtime uses this one."""
+    with open(f"/proc/{os.getpid()}/status", "rb") as status:
+        caught = next((line.split()[1] for line in status if line.startswith(b"SigCgt:")), b"0")
+    return bool(int(caught, 16) >> (number - 1) & 1)

@@ -1,0 +1,1 @@
+"""What Outrider needs of the machine: files, clocks, processes, TLS and a pod's API."""
