@@ -8,12 +8,15 @@ The rules' unit tests are in promtool's format. For each fault class: its alert 
 on jitter or for an incident that is only shown, and resolves.
 """
 
+import re
 from typing import Final
 
 from alerts.page_text import alert_level, alert_name
 from alerts.rules.recording import RECORDING, SLOW_INTERVAL, SLOW_RECORDING
+from detectors.prometheus.screens import one_of
 from outrider.catalogue import FAULTS, FaultClass
 from outrider.config.alerts import AlertsConfig
+from outrider.config.site import SiteSection
 from outrider.protocol.wire import JsonObject
 from outrider.system.tls import (
     EXPIRY_CRITICAL_SECONDS,
@@ -34,6 +37,8 @@ SOURCE: Final = "rules"
 #: Always fires. If an external service stops receiving it, alerting is broken.
 WATCHDOG: Final = "OutriderWatchdog"
 WATCHDOG_SUMMARY: Final = "Always fires. If it stops arriving, alerts no longer reach operators."
+#: The name of a metric, and the brace of its matchers.
+_METRIC: Final = re.compile(r"\b(outrider_\w+)(\{)?")
 #: Interval of samples and evaluations in the unit tests.
 STEP: Final = "15s"
 HOUR: Final = 3600
@@ -66,6 +71,17 @@ def fault_expression(key: str) -> str:
     return f'max by ({labels}) (outrider_incident_open{{fault="{key}"{loud}}}) > 0'
 
 
+def of_site(expression: str, site: str) -> str:
+    """Return an expression that leaves out the series of other sites in the same Prometheus.
+
+    Series without the label count. A site that has no name of its own takes all.
+    """
+    if site == SiteSection().name:
+        return expression
+    matcher = f"site=~{one_of((site, ''))}"
+    return _METRIC.sub(lambda one: f"{one[1]}{{{matcher}{',' if one[2] else '}'}", expression)
+
+
 def runbook_url(fault: str, settings: AlertsConfig) -> str:
     """Return the address of a fault class's runbook; empty: the site has none."""
     return settings.runbook_link.replace("{fault}", fault)
@@ -96,7 +112,7 @@ def fault_rule(entry: FaultClass, site: str, settings: AlertsConfig) -> JsonObje
     )
     return {
         "alert": alert_name(entry.key),
-        "expr": fault_expression(entry.key),
+        "expr": of_site(fault_expression(entry.key), site),
         "for": FOR[entry.severity],
         "labels": labels,
         "annotations": {
@@ -245,7 +261,7 @@ def self_rule(
     """Return one alert about Outrider itself."""
     return {
         "alert": name,
-        "expr": expression,
+        "expr": of_site(expression, site),
         "for": for_,
         "labels": {"severity": severity, "level": "monitor", "cluster": site, "source": SOURCE},
         "annotations": {"summary": summary, **_runbook("monitor.blind", settings)},

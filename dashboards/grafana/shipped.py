@@ -49,9 +49,9 @@ def dashboards() -> dict[str, JsonObject]:
 def site_dashboards(settings: AlertsConfig) -> dict[str, JsonObject]:
     """Return file name -> dashboard, with the site's links.
 
-    Without `console_url` there is no link to the console.
+    A link whose address the site has not set is left out.
     """
-    runbook = (settings.runbook_link or RUNBOOK_URL).replace("{fault}", "${__data.fields.fault}")
+    runbook = settings.runbook_link.replace("{fault}", "${__data.fields.fault}")
     console = settings.console_url.partition("{")[0]
     return {
         name: _with_links(dashboard, runbook, console) for name, dashboard in dashboards().items()
@@ -116,5 +116,7 @@ def _replace_runbook(value: Any, runbook: str) -> Any:
     if isinstance(value, dict):
         return {key: _replace_runbook(item, runbook) for key, item in value.items()}
     if isinstance(value, list):
-        return [_replace_runbook(item, runbook) for item in value]
+        links = (one for one in value if isinstance(one, dict) and one.get("url") == RUNBOOK_URL)
+        dead = [] if runbook else list(links)
+        return [_replace_runbook(item, runbook) for item in value if item not in dead]
     return runbook if value == RUNBOOK_URL else value

@@ -96,6 +96,25 @@ def test_promtool_accepts_rules_and_unit_tests(
 
 
 @pytest.mark.real
+def test_alerts_ignore_another_site_in_the_same_prometheus(tmp_path: Path) -> None:
+    own = 'a.b "c"'
+    (tmp_path / "rules.yml").write_text(dump(rule_file(own, SETTINGS), "test"))
+    series = [f"outrider_witness_leader{{site={json.dumps(site)}}}" for site in (own, 'axb "c"')]
+    series.append('outrider_incident_open{site="other",fault="node.lost",response="restart"}')
+    series.append('outrider_brake{site="other",brake="paused"}')
+    series.append(f'outrider_brake{{site={json.dumps(own)},brake="mass"}}')
+    fired = 'count by (alertname, brake) (ALERTS{alertname!~"OutriderWatchdog|OutriderAbsent"})'
+    expected = [{"labels": '{alertname="OutriderBrake",brake="mass"}', "value": 1}]
+    test = {
+        "interval": "1m",
+        "input_series": [{"series": one, "values": "1x5"} for one in series],
+        "promql_expr_test": [{"expr": fired, "eval_time": "4m", "exp_samples": expected}],
+    }
+    (tmp_path / "test.yml").write_text(dump({"rule_files": ["rules.yml"], "tests": [test]}, "test"))
+    assert "SUCCESS" in run(tool("promtool"), "test", "rules", "test.yml", cwd=tmp_path)
+
+
+@pytest.mark.real
 def test_unit_tests_detect_missing_for(written: Path) -> None:
     promtool = tool("promtool")
     path = written / "outrider.rules.yml"

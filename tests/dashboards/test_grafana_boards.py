@@ -203,3 +203,7 @@ def test_links_use_configured_addresses() -> None:
     assert '"https://o.example/incidents/"' in text
     assert "outrider.example" not in text
     assert CONSOLE_URL not in json.dumps(site_dashboards(AlertsConfig()))
+
+
+def test_a_site_without_addresses_gets_no_dead_link() -> None:
+    assert "outrider.example" not in json.dumps(site_dashboards(AlertsConfig()))

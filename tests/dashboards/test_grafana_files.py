@@ -68,7 +68,8 @@ def test_rule_fires_for_series_with_any_value() -> None:
     """A true `== 0` has the value 0. Grafana compares values, so series are counted."""
     (leader,) = (rule for rule in RULES if rule["title"] == "OutriderNoLeader")
     assert (
-        leader["data"][0]["model"]["expr"] == "count without () (sum(outrider_witness_leader) == 0)"
+        leader["data"][0]["model"]["expr"]
+        == 'count without () (sum(outrider_witness_leader{site=~"|s1"}) == 0)'
     )
     assert leader["condition"] == leader["data"][1]["refId"]
     assert leader["data"][1]["model"]["expression"] == leader["data"][0]["refId"]

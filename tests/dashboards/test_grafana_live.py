@@ -18,7 +18,7 @@ from grafana_panels import Choice, Expression, choices, expressions
 from prometheus_site import missing_tools
 
 from alerts.page_text import alert_name
-from alerts.rules.prometheus import QUIET, fault_expression
+from alerts.rules.prometheus import QUIET, fault_expression, of_site
 from dashboards.grafana.alert_rules import provisioning
 from dashboards.grafana.shipped import dashboards
 from outrider.catalogue import FAULTS
@@ -151,7 +151,7 @@ def test_alerts_fire_for_open_faults_only(run: Live, key: str) -> None:
     )
     must, may = any(one["response"] not in QUIET for one in early), bool(late)
     assert must <= bool(run.until_the_end(_grafana(alert_name(key)))) <= may
-    assert fault_expression(key) in _grafana(alert_name(key))
+    assert of_site(fault_expression(key), "drill") in _grafana(alert_name(key))
 
 
 def test_alerts_about_outrider_itself(run: Live) -> None:
