@@ -12,7 +12,7 @@ from click.testing import CliRunner
 from alerts.commands import rules as rules_command
 from alerts.page_text import alert_name
 from alerts.rules.alertmanager_config import _matches, _receiver, configuration
-from alerts.rules.prometheus import RECORDING, SELF, rule_file
+from alerts.rules.prometheus import RECORDING, SELF, rule_file, unit_tests
 from alerts.rules.yaml import dump
 from alerts.targets import alertmanager
 from outrider.catalogue import FAULTS
@@ -119,14 +119,17 @@ def test_unit_tests_detect_missing_for(written: Path) -> None:
     promtool = tool("promtool")
     path = written / "outrider.rules.yml"
     path.write_text(path.read_text().replace('for: "1m"', 'for: "0s"'))
+    tests = unit_tests(path.name, "cluster", AlertsConfig())
+    tests["tests"] = [one for one in tests["tests"] if "jitter" in one["name"]]
+    (written / "jitter.yml").write_text(dump(tests, "test"))
     done = subprocess.run(
-        [promtool, "test", "rules", "outrider.rules.test.yml"],
+        [promtool, "test", "rules", "jitter.yml"],
         cwd=written,
         capture_output=True,
         text=True,
         timeout=500,
     )
-    assert done.returncode != 0
+    assert done.returncode != 0 and "OutriderNodeLost" in done.stdout + done.stderr
 
 
 @pytest.mark.real

@@ -152,27 +152,31 @@ def fail_on_results(patch: Patch) -> None:
 
 
 @pytest.mark.parametrize(
-    ("plant", "invariant"),
+    ("plant", "invariant", "likely_seed"),
     [
-        (forget_what_was_acknowledged, "recovered"),
-        (take_failed_deliveries_for_done, "no action lost"),
-        (start_each_leader_without_state, "no action doubled"),
-        (believe_old_votes, "nothing healthy touched"),
-        (grant_the_lease_to_all, "one acting leader"),
-        (count_fences_from_the_ledger_alone, "fences grow"),
-        (write_the_audit_after_the_mark, "audit complete"),
-        (act_on_a_suspicion, "no action if refuted"),
-        (overlook_jobs_that_stand, "a job that stands has an incident"),
-        (page_once_for_each_incident, "a job that stands is paged"),
-        (fail_on_results, "no internal error"),
+        (forget_what_was_acknowledged, "recovered", 16),
+        (take_failed_deliveries_for_done, "no action lost", 19),
+        (start_each_leader_without_state, "no action doubled", 2),
+        (believe_old_votes, "nothing healthy touched", 8),
+        (grant_the_lease_to_all, "one acting leader", 2),
+        (count_fences_from_the_ledger_alone, "fences grow", 8),
+        (write_the_audit_after_the_mark, "audit complete", 29),
+        (act_on_a_suspicion, "no action if refuted", 1),
+        (overlook_jobs_that_stand, "a job that stands has an incident", 4),
+        (page_once_for_each_incident, "a job that stands is paged", 4),
+        (fail_on_results, "no internal error", 1),
     ],
 )
 def test_each_invariant_catches_a_planted_bug(
-    config: Config, monkeypatch: Patch, plant: Callable[[Patch], None], invariant: str
+    config: Config,
+    monkeypatch: Patch,
+    plant: Callable[[Patch], None],
+    invariant: str,
+    likely_seed: int,
 ) -> None:
     plant(monkeypatch)
     monkeypatch.setattr(run, "RECOVERY_SECONDS", 40.0)
-    results = (play_virtual(make_plan(seed), config) for seed in range(1, 201))
+    results = (play_virtual(make_plan(seed), config) for seed in (likely_seed, *range(1, 201)))
     caught = (one for one in results if invariant in {found.invariant for found in one.violations})
     first = next(caught, None)
     assert first is not None
