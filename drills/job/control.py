@@ -93,8 +93,11 @@ class ScriptControl:
             self._last_step = None
         return next_step >= self._steps
 
-    def before_data(self) -> ScriptFault | None:
-        """Return a new fault, if one was ordered; a stalled loader waits here."""
+    def before_data(self, step: int = 0) -> ScriptFault | None:
+        """Return a new fault, if one was ordered; a stalled loader waits here.
+
+        It leaves the number of the step that it waits for in the file `rank-R.stalled`.
+        """
         if self._fault_file is None or not self._fault_file.exists():
             return None
         fault = msgspec.json.decode(self._fault_file.read_bytes(), type=ScriptFault)
@@ -102,6 +105,7 @@ class ScriptControl:
         if fault.attempt != self._attempt:
             return None
         if fault.kind == "stall":
+            _write(self._fault_file.with_suffix(".stalled"), str(step).encode())
             _wait_in_loader(fault.seconds)
         if fault.kind == "slow":
             self._slow = fault

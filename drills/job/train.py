@@ -470,7 +470,7 @@ def _train(
     job.module.train()
     while not control.has_ended(run.next_step):
         begin = time.monotonic()
-        fault = control.before_data()
+        fault = control.before_data(run.next_step)
         ids, inputs, targets = batches.read()
         loaded = time.monotonic()
         with run.step() as step:

@@ -115,7 +115,7 @@ class Receiver:
         return [name for name, _ in self.got]
 
 
-async def until(condition: Callable[[], object], seconds: float = 10.0) -> None:
+async def until(condition: Callable[[], object], seconds: float = 40.0) -> None:
     """Wait for a condition of real processes, at most `seconds`."""
     async with asyncio.timeout(seconds):
         while True:

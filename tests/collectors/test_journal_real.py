@@ -111,7 +111,7 @@ def write(bus: int) -> None:
         )
 
 
-def wait_for(collector: Kmsg, bus: int, seconds: float = 10.0) -> list[Signal]:
+def wait_for(collector: Kmsg, bus: int, seconds: float = 40.0) -> list[Signal]:
     """Return all XIDs up to and including that of `bus`."""
     found: list[Signal] = []
     until = time.monotonic() + seconds

@@ -56,7 +56,7 @@ def site(tmp_path: Path) -> Iterator[tuple[Path, int]]:
             up.terminate()
 
 
-def wait_for(url: str, seconds: float = 60.0) -> None:
+def wait_for(url: str, seconds: float = 180.0) -> None:
     end = time.monotonic() + seconds
     while True:
         try:

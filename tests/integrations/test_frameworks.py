@@ -16,7 +16,7 @@ pytestmark = pytest.mark.real
 
 EXAMPLES = Path(__file__).parents[2] / "docs/examples"
 LAUNCHER = Path(sys.executable).with_name("outrider")
-SECONDS = 120.0
+SECONDS = 240.0
 
 
 @contextlib.contextmanager

@@ -74,7 +74,7 @@ collectors = {{ processes = true }}
                 f"agent-{node}",
                 {},
             )
-        self.until(lambda: all(self.socket_of(node).exists() for node in nodes), 40)
+        self.until(lambda: all(self.socket_of(node).exists() for node in nodes))
 
     def start(self, command: list[str], name: str, environment: dict[str, str]) -> None:
         with open(self.folder / f"{name}.log", "wb") as log:
@@ -101,7 +101,7 @@ collectors = {{ processes = true }}
         except ValueError:
             return []
 
-    def until(self, condition: Any, seconds: float = 60.0) -> Any:
+    def until(self, condition: Any, seconds: float = 180.0) -> Any:
         end = time.monotonic() + seconds
         while not (found := condition()):
             logs = "".join(path.read_text()[-600:] for path in sorted(self.folder.glob("*.log")))

@@ -57,8 +57,8 @@ def test_survivors_save_the_last_step_while_their_devices_spin(stage, agent, tmp
     pages = [agent.page(slot) for slot in range(WORLD)]
     until(lambda: all((one := page.trainer()) and one.step >= 1 for page in pages), TIMEOUT_SECONDS)
     order(tmp_path, 2, ScriptFault(kind="stall", attempt=1, seconds=600))
-    until(lambda: not (tmp_path / "rank-2").exists(), TIMEOUT_SECONDS)
-    last = pages[2].trainer().step
+    until((tmp_path / "rank-2.stalled").exists, TIMEOUT_SECONDS)
+    last = int((tmp_path / "rank-2.stalled").read_text()) - 1  # its device may still be behind
     until(lambda: all(page.trainer().step == last for page in pages), TIMEOUT_SECONDS)
     until(lambda: (2, last) in stage.records(tmp_path), TIMEOUT_SECONDS)  # a thread writes it
     os.kill(pids[2], signal.SIGKILL)

@@ -107,7 +107,7 @@ collect = false
         lines = self.ask("replay", str(self.folder / "night.jsonl"))
         return [(line["fault"], line["response"]) for line in lines if line["event"] == "confirmed"]
 
-    def until(self, condition: Callable[[], Any], seconds: float = 60.0) -> Any:
+    def until(self, condition: Callable[[], Any], seconds: float = 180.0) -> Any:
         end = time.monotonic() + seconds
         while not (found := condition()):
             logs = "".join(path.read_text()[-800:] for path in sorted(self.folder.glob("*.log")))

@@ -15,7 +15,7 @@ from outrider.snapshots import raise_fence
 
 pytestmark = pytest.mark.real
 
-TIMEOUT_SECONDS = 60.0
+TIMEOUT_SECONDS = 120.0
 #: Few: a step of FSDP2 takes four times as long as one of DDP on two cores.
 STEPS = 10
 

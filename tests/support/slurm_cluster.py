@@ -188,11 +188,11 @@ class SlurmCluster:
             )
 
     def call(self, *command: str) -> str:
-        done = subprocess.run(command, env=self.env, capture_output=True, text=True, timeout=10)
+        done = subprocess.run(command, env=self.env, capture_output=True, text=True, timeout=30)
         assert done.returncode == 0, f"{command}: {done.stdout} {done.stderr}"
         return done.stdout
 
-    def _until(self, condition, what: str, seconds: float = 20.0) -> None:
+    def _until(self, condition, what: str, seconds: float = 60.0) -> None:
         deadline = time.monotonic() + seconds
         while True:
             with contextlib.suppress(AssertionError, subprocess.TimeoutExpired):

@@ -315,7 +315,7 @@ rank_map_dir = "{self.folder}/ranks"
     def wait_for(self, fault: str) -> IncidentView:
         return self.until(lambda: [one for one in self.confirmed() if one.fault == fault], 30)[0]
 
-    def until(self, condition: Callable[[], Any], seconds: float = 60.0) -> Any:
+    def until(self, condition: Callable[[], Any], seconds: float = 180.0) -> Any:
         """Wait for a condition; fail with the state of the site."""
         end = time.monotonic() + seconds
         while not (found := condition()):

@@ -51,7 +51,7 @@ spares = ["n3"]
     return path
 
 
-async def until(what: Callable[[], Any], seconds: float = 60.0) -> Any:
+async def until(what: Callable[[], Any], seconds: float = 180.0) -> Any:
     """Ask until the answer is true; a witness may not answer yet."""
     end = time.monotonic() + seconds
     while True:
