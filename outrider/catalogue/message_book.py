@@ -27,7 +27,10 @@ MessageRole = Literal["cause", "consequence", "progress", "end", "success", "har
 
 #: The files of each log. Those with specific messages come before those with general ones.
 _FILES: Final[dict[Log, tuple[str, ...]]] = {
-    "job": ("runs", "ascend", "rocm", "nccl", "start", "cuda", "data", "program"),
+    "job": (
+        *("runs", "ascend", "rocm", "nccl", "start", "cuda", "data"),
+        *("checkpoints", "parallel", "models", "program"),
+    ),
     "kernel": ("kernel",),
     "service": ("tools", "services"),
     "report": ("reports",),

@@ -130,6 +130,9 @@ def _stall_seconds(groups: Groups) -> Groups | None:
 #: A data loader that delays a step by less than this many seconds had a slow batch.
 STALL_SECONDS_MIN: Final = 10.0
 
+#: How the names of other exceptions end. They count only after their module, as Python prints them:
+#: `pyarrow.lib.ArrowInvalid`.
+_OTHER_ENDINGS: Final = ("Failed", "Failure", "Invalid", "Unsupported", "OutOfResources")
 #: An exception's name is at the start of the message: at the start of the line, or after a prefix
 #: in brackets, a time, a level or a colon; or after a log stream, a syslog header, a file or a line
 #: number.
@@ -138,7 +141,7 @@ _EXCEPTION: Final = (
     r"|:[\d.]{2,12}Z (?:[\w.-]{1,99}/\S{1,200} )?|\d - - |\d\t"
     r"|^(?:[\w./-]{1,200}\.(?:log|out|err|txt):)?(?:\d{1,9}:)?)"
     r"(?P<type>(?:[A-Za-z_]\w{0,60}\.){0,6}(?:[A-Z_]\w{0,60}(?:Error|Exception|Interrupt)"
-    r"|Exception(?=: )))"
+    rf"|Exception(?=: )|(?<=\.)(?:[A-Z]\w{{0,60}})?(?:{'|'.join(_OTHER_ENDINGS)})(?=: )))"
     r"(?:: ?(?P<message>.{0,500})|\s*$)"
 )
 #: The search for the words costs most, so it begins only if the line has a time at all.
@@ -408,6 +411,10 @@ _EXCEPTIONS: Final[Gates] = (
     gate("resource busy: '.nfs", rule("ignored_exception", "resource busy")),
     gate("Error", rule("exception", "Error", _EXCEPTION, convert=_classify_exception)),
     gate("Exception", rule("exception", "Exception", _EXCEPTION, convert=_classify_exception)),
+    *(
+        gate(f"{end}: ", rule("exception", f"{end}: ", _EXCEPTION, convert=_classify_exception))
+        for end in _OTHER_ENDINGS
+    ),
     # An exception of C++ that nothing caught.
     gate(
         "what():",

@@ -13,6 +13,8 @@ from outrider.parsers.nccl import IB_STATUS
 from outrider.parsers.train_log import GATES, Scanner, parse_line, to_signal
 
 FORMS: list[tuple[str, str, dict[str, Any]]] = [
+    ("pyarrow.lib.ArrowInvalid: no such column", "exception", {"type": "ArrowInvalid"}),
+    ("[rank1]: torch._dynamo.exc.Unsupported: a call", "exception", {"type": "Unsupported"}),
     (
         "[Rank 3] Watchdog caught collective operation timeout: WorkNCCL(SeqNum=12, "
         "OpType=ALLREDUCE, TensorShape=[1024, 4], Timeout(ms)=1800000) ran for 1802000 "
@@ -307,6 +309,8 @@ STEPS: list[tuple[str, dict[str, float]]] = [
 ]
 
 ORDINARY = [
+    "Tests passed: 12, Failed: 0",
+    "[INFO] Unsupported: skipping the optional kernel",
     "INFO nanoseconds per step, banana, nan_to_num is used",
     "check_for_nan_in_loss_and_grad .................. True",
     "loss scale window set to 1000",
