@@ -13,8 +13,6 @@ from outrider.parsers.nccl import IB_STATUS
 from outrider.parsers.train_log import GATES, Scanner, parse_line, to_signal
 
 FORMS: list[tuple[str, str, dict[str, Any]]] = [
-    ("pyarrow.lib.ArrowInvalid: no such column", "exception", {"type": "ArrowInvalid"}),
-    ("[rank1]: torch._dynamo.exc.Unsupported: a call", "exception", {"type": "Unsupported"}),
     (
         "[Rank 3] Watchdog caught collective operation timeout: WorkNCCL(SeqNum=12, "
         "OpType=ALLREDUCE, TensorShape=[1024, 4], Timeout(ms)=1800000) ran for 1802000 "
@@ -256,6 +254,8 @@ FORMS: list[tuple[str, str, dict[str, Any]]] = [
         "overflow",
         {"scale": 4096},
     ),
+    ("pyarrow.lib.ArrowInvalid: no such column", "exception", {"type": "ArrowInvalid"}),
+    ("[rank1]: torch._dynamo.exc.Unsupported: a call", "exception", {"type": "Unsupported"}),
 ]
 
 STEPS: list[tuple[str, dict[str, float]]] = [
