@@ -69,7 +69,7 @@ _OWN_TEXT: Final = re.compile(
 )
 _DATA_TEXT: Final = re.compile(
     r"\b(?:data ?(?:set|loader|batch)?|batch|shard|sample|token(?:izer|s)?|jsonl?"
-    r"|parquet|tar|webdataset|arrow|record|decode)\b",
+    r"|parquet|tar|webdataset|arrow|record|decode)\b(?!\()",  # not a call or class: `Shard(dim=0)`
     re.IGNORECASE,
 )
 _STORAGE_TEXT: Final = re.compile(

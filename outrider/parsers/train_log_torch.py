@@ -249,8 +249,8 @@ _ELASTIC: Final[Gates] = (
         rule(
             "elastic_exit",
             "failed (exitcode: ",
-            r"failed \(exitcode: (?P<exitcode>-?\d{1,4})\) local_rank: (?P<local_rank>\d{1,4}) "
-            r"\(pid: (?P<pid>\d{1,9})\)",
+            r"failed \(exitcode: (?P<exitcode>-?\d{1,4})\) local_rank: (?P<local_rank>\d{1,4})"
+            r"(?: \(pid: (?P<pid>\d{1,9})\))?",
         ),
     ),
     gate(

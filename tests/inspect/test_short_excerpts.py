@@ -68,6 +68,8 @@ EXCERPTS = {
         "Epoch 3:  10%|#    | 9/90 [00:03<00:30, train_loss=nan]",
     ],
     "job.rank_exit": [
+        "failed (exitcode: -9) local_rank: 2",
+        WARN + "NET/IB : Got completion from peer 10.0.0.2<4000> with error 5, opcode 0, len 0",
         "Exception: the vocabulary has no padding",
         "ProcessExitedException: process 3 terminated with signal SIGKILL",
         "RuntimeError: [gloo/pair.cc:1] Connection closed by peer [10.0.0.2]:4000\n" * 3,

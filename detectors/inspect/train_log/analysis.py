@@ -589,6 +589,7 @@ def _teardown_only(trouble: list[LogRecord], context: Context) -> Finding | None
         )
     ]
     fatal = fatal or [one for one in trouble if one.what in _EXITS and exit_code(one) in (-6, 134)]
+    fatal = fatal or [one for one in trouble if one.what == "ib_completion"]
     if not fatal:
         return None
     first = fatal[0]
@@ -597,6 +598,13 @@ def _teardown_only(trouble: list[LogRecord], context: Context) -> Finding | None
     why = "The job broke down, but only consequences are in this log"
     if store:
         why += ": the first line says that the store's host (rank 0) cannot be reached."
+    elif first.what in _EXITS:
+        why = (
+            "A rank aborted (SIGABRT), as it does after a time-out of NCCL or an error in native "
+            "code, and no known line says why."
+        )
+    elif first.what == "ib_completion":
+        why += ": RDMA requests failed because their connection had broken, here or at the peer."
     elif first.what == "teardown" or _OF_A_PEER.search(first.record.text):
         why += "."
     else:
