@@ -16,12 +16,13 @@ from outrider.sdk.watch import own_work
 pytestmark = pytest.mark.real
 
 
-def sharded_model(device: str) -> torch.nn.Module:
+def sharded_model(device: str, last: torch.nn.Module | None = None) -> torch.nn.Module:
     from torch.distributed.fsdp import fully_shard
 
     backend = "gloo" if device == "cpu" else BACKEND
     dist.init_process_group(backend, store=dist.HashStore(), rank=0, world_size=1)
-    model = torch.nn.Sequential(*(torch.nn.Linear(2, 2) for _ in range(3))).to(device)
+    layers = [torch.nn.Linear(2, 2) for _ in range(3)]
+    model = torch.nn.Sequential(*layers[:2], last or layers[2]).to(device)
     mesh = dist.init_device_mesh(device, (1,))
     for part in (model[0], model[1], model):
         fully_shard(part, mesh=mesh)
@@ -67,6 +68,19 @@ def test_own_work_leaves_out_the_gathers_of_fsdp2_in_a_pipeline_or_not() -> None
     with run.step():
         model(torch.ones(2, 2)).sum().backward()
     assert shown(run).compute_s is None, "a script that measures is not mixed with the SDK"
+
+
+def test_work_between_the_sharded_layers_counts_if_the_root_has_no_parameters() -> None:
+    clock = [0.0]
+    own_work.time = SimpleNamespace(monotonic=lambda: clock[0])
+    model = sharded_model("cpu", last=torch.nn.ReLU())
+    model[2].register_forward_pre_hook(lambda *_: clock.__setitem__(0, clock[0] + 7))
+    run = outrider.attach(model=model, optimizer=torch.optim.SGD(model.parameters()))
+    for _ in range(2):
+        with run.step():
+            model(torch.ones(2, 2)).sum().backward()
+            clock[0] += 100
+    assert shown(run).compute_s == 7
 
 
 def test_own_work_of_fsdp2_is_timed_without_a_wait_for_the_device() -> None:

@@ -100,3 +100,13 @@ def test_rank_without_data_in_the_records_causes_no_quarantine() -> None:
         cluster.signal("flight_record", job="j1", rank=rank, data=data)
     cluster.run(60)
     assert reported(cluster) == [("job.dataloader_stall", "page", "n4", 7)]
+
+
+def test_a_stalled_job_that_is_cancelled_is_not_said_to_move_again() -> None:
+    cluster = training()
+    phase(cluster, "data", rank=7)
+    cluster.run(32)
+    phase(cluster, "end", rank=7)
+    cluster.run(2)
+    (ended,) = cluster.changes("resolved")
+    assert "it is ending" in ended.explanation

@@ -125,3 +125,13 @@ def test_new_run_under_the_name_of_a_finished_job_may_begin_at_step_0() -> None:
     for _, step, data in steps(0, noisy(10, level=9.0)):
         cluster.signal("step", job="j1", value=step, data=data)
     assert cluster.confirmed() == []
+
+
+def test_a_nan_after_steps_without_a_report_names_the_last_finite_one() -> None:
+    cluster = Cluster()
+    cluster.stepping = False
+    cluster.run(1)
+    for step, loss in ((5, 2.0), (14, 1.9), (23, "NaN")):
+        cluster.signal("step", job="j1", value=step, data={"loss": loss})
+    (found,) = cluster.changes("confirmed")
+    assert "step 23 or before (it was last seen finite at step 14)" in found.explanation

@@ -100,12 +100,17 @@ class OwnWork:
             self.stage = stage.stage_index + 1
         self.begin(stage)
 
-    def begin(self, owner: Any) -> None:
+    def root_begins(self, state: Any) -> None:
+        """Note the outermost module of FSDP2, which may have no parameters of its own."""
+        if state._state_ctx.iter_forward_root is state:
+            self.begin(state, state._device)
+
+    def begin(self, owner: Any, device: Any = None) -> None:
         """Note that a forward pass goes on with all that it needs of other ranks."""
         torch = sys.modules["torch"]
         # An activation checkpoint repeats a part of the pass within the backward one.
         is_forward = torch.is_grad_enabled() and torch._C._current_graph_task_id() < 0
-        if is_forward and torch.device(owner.device).type == self._kind:
+        if is_forward and torch.device(device or owner.device).type == self._kind:
             self._outer = self._outer or owner
             if self._began is None and len(self._parts) < _PARTS_MAX:
                 self._began = self._now()
@@ -159,6 +164,9 @@ def _install() -> None:
     shards = "torch.distributed.fsdp._fully_shard._fsdp_param_group", "FSDPParamGroup"
     _replace(*shards, "pre_forward", before=OwnWork.pause, after=OwnWork.begin)
     _replace(*shards, "post_forward", before=OwnWork.end)
+    root = "torch.distributed.fsdp._fully_shard._fsdp_state", "FSDPState"
+    _replace(*root, "_root_pre_forward", after=OwnWork.root_begins)
+    _replace(*root, "_register_pre_backward_hook", before=OwnWork.end)
     stage = "torch.distributed.pipelining.stage", "_PipelineStageBase"
     _replace(*stage, "forward_maybe_with_nosync", before=OwnWork.stage_begins, after=OwnWork.end)
 

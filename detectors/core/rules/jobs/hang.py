@@ -144,7 +144,9 @@ class HangRule(Rule):
         """Retract the suspicion of a job that makes progress again, and drop older evidence."""
         name = state.name
         if name in self.suspected:
-            self._release(state, now, f"it moves again (step {state.step})")
+            is_ending = state.phase == "end" or "end" in state.rank_phase.values()
+            what = "it is ending" if is_ending else "it moves again"
+            self._release(state, now, f"{what} (step {state.step})")
         if name in self._timeouts:
             known = self._timeouts.pop(name)
             if newer := [one for one in known if one[0] >= state.progress_t]:

@@ -119,6 +119,8 @@ class _Series:
     #: finite loss in that step.
     nan: tuple[int, int | None] | None = None
     nan_alone: bool = False
+    #: The last step with a finite loss before that.
+    finite_step: int = -1
     bad_steps: int = 0
     #: Figures of each rank in the present step; for how many steps in a row all ranks agreed.
     ranks: dict[int, _Figures] = field(default_factory=dict)
@@ -310,6 +312,9 @@ class LossRule:
         text = f"the {what} is not finite, first at step {step}"
         if series.nan_alone:
             text += f" on rank {rank}"
+        if 0 <= series.finite_step < step - 1:  # not every step is reported
+            text += f" or before (it was last seen finite at step {series.finite_step})"
+        if series.nan_alone:
             self._suspect(state, "job.loss_nan", now, text, "not_finite_on_rank", rank=rank)
             return
         spoiled = self._spoiled.setdefault(state.name, {})
@@ -374,6 +379,8 @@ class LossRule:
         if series.course.level.add(series.step, loss, series.changes):
             self._level(state, series, now)
         series.last = loss
+        if series.nan is None and not series.bad_norms:
+            series.finite_step = series.step
         series.recent.append(loss)
         if series.reported % REFRESH_REPORTS == 0 and series.changes:
             middle = _median(series.losses)
@@ -390,9 +397,10 @@ class LossRule:
                 series.frozen.discard(rank)
                 self._not_stagnant(state, series, "frozen", "the parameters change again", now)
             return
+        was_heard = rank in series.frozen or rank in series.changing
         series.changing.discard(rank)
         # At a rank's second report, a witness that has just started has heard the others too.
-        if rank in series.frozen and not series.changing and series.nan is None:
+        if was_heard and not series.changing and series.nan is None:
             text = (
                 f"no parameter has changed in {payload.unchanged} updates{_why_frozen(payload)}: "
                 "direct evidence that nothing is learnt"
@@ -488,6 +496,7 @@ class LossRule:
             needed = max(needed, NEVER_CHANGED_STEPS)
         if series.equal >= needed:
             text = f"the loss has been exactly {series.last} for {series.equal} steps"
+            text += ": direct evidence that nothing is learnt" if known else ""
             code = "exactly_equal" if known else "never_changed"
             response = None if known else "watch"
             self._stagnant(state, series, "equal", text, code, response, now)
@@ -502,6 +511,7 @@ class LossRule:
         if text := series.flatness.judge(changes, series.recent, enough, first):
             # Live, a job that has converged may look like this.
             response = self.thresholds.weak_sign_response
+            text += "; that is a sign that nothing is learnt, and no direct evidence"
             self._stagnant(state, series, "flat", text, "flat", response, now)
         else:
             self._not_stagnant(state, series, "flat", "the loss changes again", now)

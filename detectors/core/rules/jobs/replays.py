@@ -314,12 +314,12 @@ class ReplayRule(Rule):
             if len(found.ranks) > 1:
                 subject = subject.without("rank", "gpu", "uuid")
             text += (
-                f". Only the loss of {_ranks(found.ranks)} on {subject.node} changed, and "
-                f"{found.repeated} other figures were the same to the bit"
+                f". Only the loss of {_ranks(found.ranks)} on {subject.node} changed; other "
+                f"figures that were the same to the bit: {found.repeated}"
             )
         else:
             text += (
-                f", while {found.repeated} other figures were the same to the bit. The ranks' own "
+                f"; other figures that were the same to the bit: {found.repeated}. The ranks' own "
                 "figures do not show which GPU it was"
             )
         if not is_named:

@@ -300,7 +300,9 @@ class StragglerRule:
         for node, ranks in sorted(by_node.items()):
             if len(ranks) != 1:
                 text = f"ranks of {node} are slow in {pace.nodes.count(node)} of {WINDOW} steps"
-                text += "; the likely cause is the node"
+                text += f" (ranks {', '.join(map(str, ranks))})" if ranks else ""
+                is_part = 0 < len(ranks) < len(state.node_ranks[node])
+                text += f"; the likely cause is the node{', or these GPUs' if is_part else ''}"
                 if lost := [
                     own[rank] - slow[rank] for rank in state.node_ranks[node] if rank in slow
                 ]:
