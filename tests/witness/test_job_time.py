@@ -87,13 +87,14 @@ async def test_only_new_steps_count_as_training(site):
 
 
 async def test_a_slow_pace_before_a_restart_is_not_taken_for_that_after_it(site):
-    for step in range(30):
-        site.wait(25)
-        site.tell("step", step, step_s=25.0)
+    site.train(0, 14)
+    for step in range(15, 30):
+        site.wait(18)
+        site.tell("step", step, step_s=18.0)
     site.start(2)
     site.wait(20)
     site.train(30, 31)
-    assert await site.seconds() == {"train": 770, "restart": 20}
+    assert await site.seconds() == {"train": 440, "restart": 20}
 
 
 async def test_a_job_that_reports_every_tenth_step_has_no_pauses(site):

@@ -4,7 +4,6 @@ Only steps that the job had not finished before count as training. The work is c
 step of a job, whatever its number of ranks. Times are seconds since 1970.
 """
 
-import math
 from collections.abc import Iterable, Mapping
 from statistics import median
 from typing import Final, Literal
@@ -129,8 +128,9 @@ class JobTime:
         if account.step < 0:
             lost, work = "start", step_seconds or 0.0
         elif is_restarted:
-            # The job may have been slowed by what it was restarted for.
-            each = min(usual or 0.0, step_seconds or math.inf)
+            # The lower quartile: the job may have been slowed by what it was restarted for.
+            known = sorted(account.intervals)
+            each = known[len(known) // 4] if known else usual or 0.0
             lost, work = "restart", each * max(1, step - account.best)
         else:
             steps = max(1, step - account.step)
