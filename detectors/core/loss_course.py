@@ -42,6 +42,8 @@ HEALING_SHARE: Final = 0.75
 #: A loss is far from its reference run if it is higher by this share, for `FAR_BLOCKS` levels and
 #: while the number of steps doubles: in the beginning a small delay is a large difference.
 REFERENCE_RISE: Final = 0.25
+#: Gradients have exploded if their norm is so many times the usual one, of the last so many.
+NORM_TIMES, NORM_REPORTS = 10.0, 64
 
 
 class Trend:
@@ -191,6 +193,31 @@ class ReferenceGap:
                 f"it since step {self._higher_since}"
             )
         return True
+
+
+class SpikeNorms:
+    """Compares the gradient norms within a spike of the loss with those before it."""
+
+    def __init__(self) -> None:
+        self._usual: deque[float] = deque(maxlen=NORM_REPORTS)
+        self._newest: deque[float] = deque(maxlen=BLOCK_REPORTS)
+
+    def add(self, norm: float, *, in_spike: bool) -> None:
+        """Add a finite norm above 0."""
+        if in_spike:
+            self._newest.append(norm)
+        else:
+            self._usual.append(norm)
+            self._newest.clear()
+
+    def explosion(self) -> str:
+        """Return in words that the newest norms of the spike are far too high; else empty."""
+        if len(self._usual) < BLOCK_REPORTS or not self._newest:
+            return ""
+        times = median(self._newest) / median(self._usual)
+        if times < NORM_TIMES:
+            return ""
+        return f"the gradient norm is {times:.0f} times its usual value"
 
 
 @dataclass(slots=True)

@@ -75,6 +75,17 @@ def test_a_spike_that_heals_wakes_nobody() -> None:
     assert {response for _, response in votes} == {"watch", "clear"}
 
 
+def test_a_spike_is_not_healing_while_its_gradients_explode() -> None:
+    def responses(norm: float) -> set[str]:
+        run = Run()
+        run.train(300, lambda _: 3.0, grad_norm=1.0)
+        votes = run.train(300, lambda step: 3.0 + 4 * math.exp((300 - step) / 40), grad_norm=norm)
+        return {response for _, response in votes}
+
+    assert responses(3.0) == {"watch", "clear"}
+    assert responses(50.0) == {"watch", "page", "clear"}
+
+
 def test_a_spike_that_stays_ends_only_when_the_loss_is_back() -> None:
     run = Run()
     run.train(300, lambda _: 3.0)

@@ -14,7 +14,7 @@ from dataclasses import dataclass, field
 from msgspec import UNSET
 
 from detectors.core.engine_memory import EngineMemory
-from detectors.core.loss_course import BLOCK_REPORTS, Course, is_healing
+from detectors.core.loss_course import BLOCK_REPORTS, Course, SpikeNorms, is_healing
 from detectors.core.loss_flatness import Flatness
 from detectors.core.rules.base import RuleContext
 from detectors.core.state import JobState
@@ -109,6 +109,7 @@ class _Series:
     #: By how much the newest losses of a spike are too high, and whether it has paged.
     rises: deque[float] = field(default_factory=lambda: deque(maxlen=WINDOW))
     has_diverged: bool = False
+    norms: SpikeNorms = field(default_factory=SpikeNorms)
     #: Losses that are no jump, and the changes between them.
     losses: deque[float] = field(default_factory=lambda: deque(maxlen=WINDOW))
     changes: deque[float] = field(default_factory=lambda: deque(maxlen=WINDOW))
@@ -230,6 +231,8 @@ class LossRule:
             if finite:
                 assert loss is not None
                 self._value(state, series, loss, now)
+                if norm is not None and 0 < norm < math.inf:
+                    series.norms.add(norm, in_spike=series.above > 0)
         elif series.reported and (signal.rank is None or not series.ranks):
             series.missing += 1
             enough = max(MISSING_STEPS, 3 * series.longest_gap)
@@ -527,18 +530,21 @@ class LossRule:
             series.above += 1
             last = min(self.policy.loss_diverged_reports, self.thresholds.diverged_reports_max)
             series.rises.append(loss - middle)
+            explosion = series.norms.explosion()
             if series.above >= last and not series.has_diverged:
                 # A finished record cannot wait for the end of a spike.
-                series.has_diverged = not (self.thresholds.is_ongoing and _heals(series.rises))
+                heals = self.thresholds.is_ongoing and _heals(series.rises) and not explosion
+                series.has_diverged = not heals
             diverged = series.has_diverged
             if series.course.level.divergence and not diverged:
                 return
             text = f"the loss is {loss:.4g}, its usual value {middle:.4g}"
+            text += f", for {series.above} reports" if diverged else ""
             self._suspect(
                 state,
                 "job.loss_spike",
                 now,
-                text + (f", for {series.above} reports" if diverged else ""),
+                f"{text}; {explosion}" if explosion else text,
                 "diverged" if diverged else "spike",
                 response="page" if diverged else "watch",
             )
