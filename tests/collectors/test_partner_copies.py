@@ -97,9 +97,11 @@ def test_the_slots_are_read_again_only_when_their_folder_has_changed(tmp_path, m
     slots = tmp_path / "n1/slots"
     os.utime(slots, (1000, 1000))
     assert pair.sender.send_new() == 0
-    with monkeypatch.context() as patch:
-        patch.setattr(type(slots), "glob", lambda *_: pytest.fail("the folder was listed"))
+    listed, glob = [], type(slots).glob
+    with monkeypatch.context() as patch:  # the threads of receivers list other folders meanwhile
+        patch.setattr(type(slots), "glob", lambda at, name: listed.append(at) or glob(at, name))
         assert pair.sender.send_new() == 0
+    assert slots not in listed
     (slots / "j.3.1.json").unlink()
     pair.copy(4, b"state")
     assert pair.sender.send_new() == 0

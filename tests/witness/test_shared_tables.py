@@ -48,7 +48,7 @@ def test_the_next_leader_gets_the_snapshots_of_other_nodes() -> None:
     assert recent.all()[0].node == "n2"
 
 
-@pytest.mark.parametrize("limit", ["suspicions.SUSPICIONS_MAX", "rules.storage.MOUNTS_MAX"])
+@pytest.mark.parametrize("limit", ["suspicions.SUSPICIONS_MAX", "rules.hosts.storage.MOUNTS_MAX"])
 def test_invented_disks_hide_no_fault_of_another_node(
     monkeypatch: pytest.MonkeyPatch, limit: str
 ) -> None:
