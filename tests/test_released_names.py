@@ -46,10 +46,17 @@ def test_the_names_can_be_imported_and_warn_their_user(module):
     assert done.returncode == 0 and b"is deprecated: use " in done.stderr
 
 
-@pytest.mark.parametrize("old", [*MOVED, "detectors.witness.ledger.sqlite"])
-def test_a_moved_module_is_the_same_under_both_names(old):
-    module = importlib.import_module(old)
-    assert module.__name__ != old and module is importlib.import_module(module.__name__)
+def test_a_moved_module_is_the_same_under_both_names():
+    """In another process: once imported here, an old name would not warn in later tests."""
+    program = (
+        "import importlib, sys\n"
+        "for old in sys.argv[1:]:\n"
+        "    module = importlib.import_module(old)\n"
+        "    assert module.__name__ != old and module is sys.modules[module.__name__], old"
+    )
+    names = [*MOVED, "detectors.witness.ledger.sqlite"]
+    done = subprocess.run([sys.executable, "-c", program, *names], capture_output=True, text=True)
+    assert done.returncode == 0, done.stderr
 
 
 def test_a_running_release_can_start_its_child_under_the_old_name():
