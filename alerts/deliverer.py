@@ -7,7 +7,6 @@ A row keeps its id over all attempts, so that receivers can drop repeats.
 
 import asyncio
 import contextlib
-import ipaddress
 import random
 import time
 from collections.abc import AsyncIterator, Iterator
@@ -47,6 +46,7 @@ from outrider.errors import InputError, OutriderError
 from outrider.fleet import leaf_of
 from outrider.incidents import ResultDetail
 from outrider.metrics import METRICS
+from outrider.system.addresses import is_loopback
 from outrider.system.tls import ReloadingContext, certificate_metrics, server_context
 
 #: Types that touch jobs or nodes. Releases are operators' own commands; the others change nothing.
@@ -176,7 +176,7 @@ class DelivererMetrics:
         if not settings.metrics_port:
             yield
             return
-        if not tokens and not _is_loopback(settings.metrics_address):
+        if not tokens and not is_loopback(settings.metrics_address):
             raise InputError(
                 "is not a loopback address: set security.viewer_token_file",
                 key="alerts.metrics_address",
@@ -602,13 +602,6 @@ class _TlsCollector(Collector):
             family = kind(plain_name, help_text, labels=label_names)
             family.add_metric(labels, value)
             yield family
-
-
-def _is_loopback(address: str) -> bool:
-    try:
-        return ipaddress.ip_address(address).is_loopback
-    except ValueError:
-        return address == "localhost"
 
 
 def _metric_arguments(name: str) -> tuple[str, str, tuple[str, ...]]:

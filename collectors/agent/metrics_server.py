@@ -2,7 +2,6 @@
 
 import contextlib
 import http.server
-import ipaddress
 import socket
 import socketserver
 import threading
@@ -13,6 +12,7 @@ from typing import TYPE_CHECKING, Any
 from collectors.agent.loop import EventLoop
 from collectors.agent.metrics import MetricsPage
 from outrider.errors import InputError
+from outrider.system.addresses import is_loopback
 from outrider.system.gzip_pages import accepts_gzip, to_gzip
 
 if TYPE_CHECKING:
@@ -49,7 +49,7 @@ class MetricsServer:
         tokens: tuple[str, ...],
         tls: "ReloadingContext | None" = None,
     ) -> None:
-        if not tokens and not _is_loopback(address):
+        if not tokens and not is_loopback(address):
             raise InputError(
                 f"is {address}, which is not loopback: set security.viewer_token_file",
                 key="agent.metrics_address",
@@ -175,10 +175,3 @@ def _handler(page: MetricsPage, tokens: tuple[str, ...]) -> type[socketserver.St
             """Log no requests."""
 
     return Handler
-
-
-def _is_loopback(address: str) -> bool:
-    try:
-        return ipaddress.ip_address(address).is_loopback
-    except ValueError:
-        return address == "localhost"
