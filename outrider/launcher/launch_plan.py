@@ -1,7 +1,6 @@
 """What one launcher starts: nodes, ranks and script, from its options and its environment."""
 
 import contextlib
-import ipaddress
 import os
 import re
 import shlex
@@ -193,14 +192,6 @@ def is_own_address(host: str) -> bool:
                 continue
             return True
     return False
-
-
-def is_loopback(address: str) -> bool:
-    """Return whether an address is reachable from this machine only."""
-    try:
-        return ipaddress.ip_address(address).is_loopback
-    except ValueError:
-        return address == "localhost"
 
 
 def spare_script(options: LaunchOptions, launch: str, members: list[tuple[str, int]]) -> str:
