@@ -106,6 +106,7 @@ class Launcher:
         self._stopping = False
         self._ending: asyncio.Task[None] | None = None  # the time that the ranks get to end
         self._leaving = 0  # the signal that asked this launcher to end
+        self._was_interrupted = False  # by Ctrl-C
         self._exit_code: asyncio.Future[int] = asyncio.get_running_loop().create_future()
         self._warm: asyncio.StreamWriter | None = None
         self._warm_process: asyncio.subprocess.Process | None = None
@@ -161,6 +162,10 @@ class Launcher:
             return code
         finally:
             await self._close()
+            if self._leaving:  # a repeated signal must not interrupt the caller's clean-up
+                for number in (signal.SIGTERM, signal.SIGHUP):
+                    loop.remove_signal_handler(number)
+                    signal.signal(number, signal.SIG_IGN)
 
     def _spawn(self, work: Any) -> "asyncio.Task[None]":
         task: asyncio.Task[None] = asyncio.ensure_future(work)
@@ -540,16 +545,24 @@ class Launcher:
     # --- signals ---
 
     def _on_signal(self, number: int) -> None:
-        """Leave the job: the scheduler or a person ends this launcher."""
+        """Leave the job: the scheduler or a person ends this launcher.
+
+        Schedulers, shells and wrappers repeat SIGTERM and SIGHUP (Slurm sends two at a time limit)
+        and have their own SIGKILL. So only a second Ctrl-C cuts the ranks' time to save short.
+        """
+        if number == signal.SIGINT:
+            if self._was_interrupted:
+                self._signal_ranks(signal.SIGKILL)
+                self._set_exit_code(128 + number)
+                return
+            self._was_interrupted = True
+            self._say("SIGINT: the ranks are asked to end; a second Ctrl-C kills them")
+        elif not self._leaving:
+            self._say(f"{signal.Signals(number).name}: the ranks are asked to end")
         if self._leaving:
-            self._signal_ranks(signal.SIGKILL)
-            self._set_exit_code(128 + number)
             return
         self._leaving = number
         self._link.over = True
-        self._say(
-            f"{signal.Signals(number).name}: the ranks are asked to end; a second one kills them"
-        )
         passed_on = signal.SIGINT if number == signal.SIGINT else signal.SIGTERM
         ending = self._end_ranks(passed_on, self._options.plan.grace_seconds)
         ending.add_done_callback(lambda _: self._set_exit_code(128 + number))
