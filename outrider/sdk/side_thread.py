@@ -29,6 +29,7 @@ from outrider.protocol.area import LAST_CELLS, CopyArea, SharedFile
 from outrider.sdk.devices import graph_captures
 from outrider.sdk.log import warn_once
 from outrider.sdk.restore.replays import ReplayOrder
+from outrider.sdk.save.last_snapshot import LastSnapshot
 from outrider.sdk.save.snapshotter import RankContext, Snapshotter
 from outrider.sdk.settings import why_not_writable
 from outrider.sdk.watch.failures import PeerTimeout, SigtermListener, StallDetector
@@ -57,6 +58,8 @@ _LAST_EVENTS_SECONDS: Final = 0.2
 _CLOSE_SECONDS: Final = 1.0
 #: Interval at which the size of the state is compared with the copy area.
 _AREA_CHECK_SECONDS: Final = 60.0
+#: A script with its own handler that still trains this long after SIGTERM was not stopped by it.
+_TRAINS_ON_SECONDS: Final = 60.0
 #: The files of the agent's answer, in the order of their descriptors.
 _FILES: Final = ("progress", "copy", "previous")
 
@@ -333,6 +336,7 @@ class SideThread(threading.Thread):
         gpu_uuid: str | None = None,
     ) -> None:
         super().__init__(name="outrider-side", daemon=True)
+        self._context = context
         self._identity = context.identity
         self._limits = context.options.limits
         self._progress = context.progress
@@ -370,9 +374,11 @@ class SideThread(threading.Thread):
         self._exit_code = 0
         self._text = ""
         self._last_check = time.monotonic()
-        #: Until when a rank that raised, or received SIGTERM, waits for a command.
+        #: Until when a rank that raised waits for a command.
         self._hold_until: float | None = None
-        self._sigterm_until: float | None = None
+        #: When SIGTERM arrived; None: it has not, or the script has trained on for long.
+        self._sigterm_t: float | None = None
+        self._last_snapshot = LastSnapshot(context, snapshotter)
         #: The step at which a stall was copied.
         self._stall_copied_step = -1
         self._check_area_at = 0.0
@@ -476,7 +482,10 @@ class SideThread(threading.Thread):
         self._execute_command(now)
         self._check_failure(now)
         self._check_stall()
-        self._check_waiting(now)
+        if self._sigterm_t is not None:
+            self._follow_sigterm(self._sigterm_t, now)
+        elif self._hold_until is not None:
+            self._release_failed(self._hold_until, now)
         self._write_page(now)
 
     # The agent.
@@ -594,17 +603,19 @@ class SideThread(threading.Thread):
     # Failures of this rank.
 
     def _check_sigterm(self, now: float) -> None:
-        if self._sigterm_until is not None or not self._sigterm.received():
-            return
-        self._situation = "sigterm"
-        self._snapshotter.copy("sigterm")
-        self._sigterm_until = now
-        if self._awaits_command():
-            self._sigterm_until += self._limits.grace_seconds
+        """Note SIGTERM, and copy the state."""
+        if self._sigterm.received() and self._sigterm_t is None:
+            self._sigterm_t = now
+            self._situation = "sigterm"
+            self._progress.ending = self._sigterm.ends_process
+            self._snapshotter.copy("sigterm")
 
     def _check_failure(self, now: float) -> None:
         failure = self._progress.failure
         if failure is None or self._hold_until is not None:
+            return
+        if self._sigterm_t is not None:  # its peers and its loader's workers were stopped as well
+            self._hold_until = now
             return
         self._situation = "exception"
         self._text = failure.text
@@ -651,24 +662,36 @@ class SideThread(threading.Thread):
             self._copier.note_stall()
             self._snapshotter.copy("stall")
 
-    def _check_waiting(self, now: float) -> None:
-        """Release a rank that raised or received SIGTERM, once its state is safe."""
+    def _release_failed(self, hold_until: float, now: float) -> None:
+        """Let the exception of a rank end the process, once its state is safe."""
         progress = self._progress
-        snapshotter = self._snapshotter
-        if self._hold_until is not None and not progress.released.is_set():
-            communication = progress.failure is not None and progress.failure.communication
-            ordered = snapshotter.ordered_step >= self._copier.last_step >= 0
-            if (
-                ordered
-                or not communication
-                or (now >= self._hold_until and snapshotter.finish_unordered(now))
-            ):
+        if progress.released.is_set():
+            return
+        communication = progress.failure is not None and progress.failure.communication
+        ordered = self._snapshotter.ordered_step >= self._copier.last_step >= 0
+        is_late = now >= hold_until
+        if ordered or not communication or (is_late and self._last_snapshot.advance(now)):
+            progress.released.set()
+
+    def _follow_sigterm(self, sigterm_t: float, now: float) -> None:
+        """Save at once, then end the process unless the script has a handler of its own.
+
+        No order comes when a scheduler stops a job, and SIGKILL follows within seconds.
+        """
+        progress = self._progress
+        is_over = self._last_snapshot.advance(now)
+        if not self._sigterm.ends_process:
+            if is_over and progress.failure is not None:
                 progress.released.set()
-        if self._sigterm_until is not None and self._sigterm.ends_process:
-            progress.ending = now >= self._sigterm_until
-            saved = max(snapshotter.written, progress.restored_on_disk) >= self._copier.last_step
-            if saved or (now >= self._sigterm_until and snapshotter.finish_unordered(now)):
-                self._exit(EXIT_SIGTERM, "sigterm", "SIGTERM")
+            elif is_over and progress.last_progress_ns / 1e9 > sigterm_t + _TRAINS_ON_SECONDS:
+                self._sigterm_t = None
+                self._last_snapshot = LastSnapshot(self._context, self._snapshotter)
+                self._situation = "running"
+            return
+        saved_step = max(self._snapshotter.written, progress.restored_on_disk)
+        may_be_ordered = self._awaits_command() and now < sigterm_t + self._limits.grace_seconds
+        if saved_step >= self._copier.last_step or (is_over and not may_be_ordered):
+            self._exit(EXIT_SIGTERM, "sigterm", "SIGTERM")
 
     # The end.
 

@@ -88,12 +88,13 @@ def test_a_job_that_ended_before_its_restart_closes_its_incident() -> None:
     assert not cluster.council.open
 
 
-def test_ranks_killed_after_sigterm_are_no_fault() -> None:
+@pytest.mark.parametrize("code", [-9, 137, 1, -11])
+def test_ranks_that_end_badly_after_sigterm_are_no_fault(code: int) -> None:
     cluster = Cluster()
     cluster.submit("17")
     cluster.run(5.0)
     for rank in range(4):
-        cluster.kill(rank, asked_to_stop=True)
+        cluster.kill(rank, code, asked_to_stop=True)
     cluster.run(20.0)
     assert cluster.confirmed() == []
 

@@ -261,3 +261,7 @@ class SigtermListener:
     def _handle(self, number: int, frame: FrameType | None) -> None:
         if callable(self._before):
             self._before(number, frame)
+        elif self.ends_process and callable(signal.getsignal(signal.SIGCHLD)):
+            # Slurm signals every process of a step. torch's handler would raise for a loader's dead
+            # worker anywhere in the training thread, also halfway through the optimizer.
+            signal.signal(signal.SIGCHLD, lambda _number, _frame: None)

@@ -53,8 +53,6 @@ PLANNED = frozenset(
 #: SIGINT; as shells write them too.
 VICTIM_CODES = frozenset({-6, 134, -15, 143, -2, 130})
 TERMINATED = frozenset({-15, 143, -2, 130})
-#: SIGKILL, which follows SIGTERM where a rank takes too long to end.
-KILLED = frozenset({-9, 137})
 #: How long a victim's exit waits for its cause; longer while a node of the job is silent, for at
 #: most its hard limit.
 SHORT_SECONDS, CAUSE_SECONDS = 10.0, 40.0
@@ -148,8 +146,8 @@ class ExitRule(Rule):
         if state is None or not isinstance(signal.value, int | float):
             return
         code, rank = int(signal.value), signal.rank
-        if code in KILLED and payload.asked_to_stop:
-            code = -15
+        if code and payload.asked_to_stop:
+            code = -15  # it took too long and was killed, or its own handler chose a status
         reason = (payload.reason or "").lower().replace(" ", "_").replace("-", "_")
         if reason == "start_failed":
             self._start_failed(state, rank, signal.text, now)
