@@ -9,6 +9,7 @@ changes nothing, and one that was already carried out succeeds. The contract tes
 import asyncio
 from collections.abc import Iterable
 from dataclasses import dataclass, field
+from datetime import UTC, datetime
 from typing import Final, Literal, Protocol
 
 import msgspec
@@ -44,6 +45,12 @@ class Done:
     status: Literal["done", "already", "old_fence", "old_attempt", "job_over"]
     note: str
     detail: ResultDetail = field(default_factory=ResultDetail)
+
+
+class TimedOrder(Data, frozen=True, kw_only=True):
+    """An order with the time of its decision: it cannot mean a job that was created later."""
+
+    decided: datetime
 
 
 class SchedulerError(Exception):
@@ -207,11 +214,19 @@ async def carry_out(scheduler: Scheduler, message: Message) -> Done:
         case "node.release.requested":
             return await scheduler.release(message.data)
         case "job.restart.requested":
-            return await scheduler.restart(message.data)
+            return await scheduler.restart(_timed(message))
         case "test":
             return Done(status="done", note=f"{len(await scheduler.nodes())} nodes found")
         case _:
             return Done(status="already", note=f"schedulers do not handle {message.type}")
+
+
+def _timed(message: Message) -> Data:
+    try:
+        decided = datetime.fromisoformat(message.timestamp).astimezone(UTC)
+    except ValueError:
+        return message.data
+    return TimedOrder(**msgspec.structs.asdict(message.data), decided=decided)
 
 
 def order_node(order: Data) -> str:

@@ -29,11 +29,11 @@ from alerts.schedulers.base import (
 )
 from alerts.schedulers.drain_reason import reason_text
 from alerts.schedulers.kube_api import Conflict, KubeApi, Missing
+from alerts.schedulers.kube_identity import are_of_another_launch, has_launch, is_later_job, is_uid
 from alerts.schedulers.kube_objects import (
     ATTEMPT,
     FENCE,
     INCIDENT,
-    JOBSET,
     REASON,
     VOLCANO_JOB,
     Owner,
@@ -42,7 +42,7 @@ from alerts.schedulers.kube_objects import (
     read_number,
     write_map,
 )
-from alerts.schedulers.kube_owners import way_to_restart, why_ended
+from alerts.schedulers.kube_owners import SUSPENDABLE, way_to_restart, why_ended
 from alerts.schedulers.kube_pods import SUSPENDED, JobPods
 from alerts.schedulers.kueue import Kueue, workload_state
 from alerts.schedulers.ranks import nodes_before
@@ -52,9 +52,6 @@ from outrider.incidents import ResultDetail
 from outrider.protocol.wire import JsonObject
 
 TAINT: Final = "outrider.dev/quarantined"
-#: Label of a JobSet's pods with its uid: another one of the same name is another job. The example
-#: manifest passes it on as `OUTRIDER_LAUNCH`.
-JOBSET_UID: Final = "jobset.sigs.k8s.io/jobset-uid"
 #: Creation time of the newest pod of the attempt that is being ended.
 UP_TO: Final = "outrider.dev/ended-up-to"
 #: `ending`, then `ended` when all of these pods are deleted.
@@ -66,7 +63,6 @@ CORDONED: Final = "outrider.dev/cordoned-before"
 PODS: Final = "outrider.dev/pods"
 #: Value of a label. Source: Kubernetes, "Labels and Selectors", syntax and character set.
 LABEL_VALUE: Final = re.compile(r"[A-Za-z0-9]([A-Za-z0-9_.-]{0,61}[A-Za-z0-9])?")
-_UID: Final = re.compile(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}")
 
 
 @dataclass(frozen=True, slots=True)
@@ -153,14 +149,16 @@ class KubernetesScheduler:
         labelled = await self._pods(job)
         pods = await self._choose_pods(labelled, order)
         seen = pods or [pod for found in labelled.values() for pod in found if _is_live(pod)]
-        launches = {(pod["metadata"].get("labels") or {}).get(JOBSET_UID) for pod in seen}
-        if order.launch and launches and not launches & {None, order.launch}:
-            return Done(status="job_over", note=f"{job} was submitted again since")
+        submitted_again = Done(status="job_over", note=f"{job} was submitted again since")
+        if are_of_another_launch(seen, order.launch):
+            return submitted_again
         without_pods = [name for name in self._target.namespaces if name not in labelled]
         found = await self._find_owners(order, pods, without_pods)
         if isinstance(found, Done):
             return found
         chain, workload = found
+        if is_later_job(chain, order, has_pods=bool(pods)):
+            return submitted_again
         owner = chain[-1]
         if (ended := why_ended(owner.body)) is not None:
             return _ended(owner, *ended)
@@ -286,7 +284,7 @@ class KubernetesScheduler:
     ) -> list[JsonObject]:
         """Return the live pods of the one namespace that the order means, those with ranks first.
 
-        Any team can use any label, so the JobSet's uid and the nodes decide. Owners within a
+        Any team can use any label, so the job's uid and the nodes decide. Owners within a
         namespace count as one job: a job may have several, and a pod can name any of them.
 
         Raises:
@@ -296,9 +294,7 @@ class KubernetesScheduler:
         matches: dict[tuple[bool, int], list[str]] = {}
         for namespace, pods in labelled.items():
             nodes = {pod["spec"].get("nodeName") for pod in pods} - {None, ""}
-            same_launch = bool(order.launch) and any(
-                pod["metadata"]["labels"].get(JOBSET_UID) == order.launch for pod in pods
-            )
+            same_launch = any(has_launch(pod, order.launch) for pod in pods)
             elsewhere = placed and nodes and placed.isdisjoint(nodes)
             if same_launch or not elsewhere or await self._was_ended(pods[0], order):
                 matches.setdefault((same_launch, len(nodes & placed)), []).append(namespace)
@@ -364,16 +360,17 @@ class KubernetesScheduler:
             chain = await self._owners.chain(pod) if pod else []
             if chain and why_ended(chain[-1].body) is not None:
                 return chain, None
-        if order.launch and _UID.fullmatch(order.launch):
-            jobsets = [
-                one
+        if is_uid(order.launch):
+            same = [
+                owner
                 for namespace in self._target.namespaces
-                for one in await self._job_pods.list_owners(JOBSET, namespace)
+                for kind in SUSPENDABLE
+                for owner in await self._job_pods.list_owners(kind, namespace)
+                if owner.uid == order.launch
             ]
-            same = [one for one in jobsets if one.uid == order.launch]
-            if not same and await self._owners.preferred(JOBSET[0]):
-                return Done(status="job_over", note=f"the JobSet of {job} was deleted")
-            if same and why_ended(same[0].body) is not None:
+            if not same:
+                return Done(status="job_over", note=f"{job} was deleted")
+            if why_ended(same[0].body) is not None:
                 return same, None
         reason = f"no pod has the label {self._target.job_label}={job} where the job ran"
         raise SchedulerError(reason, "no_such_job", again=True)

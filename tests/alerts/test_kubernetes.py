@@ -16,10 +16,10 @@ from kube_crds import misfit_of_custom, misfit_of_custom_patch
 from kube_fake import Kube
 from kube_openapi import misfit, misfit_of_eviction, misfit_of_patch
 
-from alerts.schedulers.base import SchedulerError, SchedulerSender
+from alerts.schedulers.base import SchedulerError, SchedulerSender, carry_out
 from alerts.schedulers.kube_objects import Owner
 from alerts.schedulers.kubernetes import KubernetesScheduler
-from alerts.webhook_schema import Data
+from alerts.webhook_schema import Data, Message
 from drills.harness.deliveries import row
 from outrider.config.alerts import SpareCheck
 from outrider.incidents import Replace
@@ -183,6 +183,47 @@ async def test_restarts_the_jobset_that_is_meant(start, launch: str | None, stat
         pod["metadata"]["labels"]["jobset.sigs.k8s.io/jobset-uid"] = "u1"
     done = await scheduler.restart(msgspec.structs.replace(RESTART, launch=launch))
     assert done.status == status
+
+
+OLD_UID = "0b9d4c1e-52a7-4f0e-9a41-7c3de1f2a6b8"
+NEW_UID = "7d3f0a52-9c1b-4e86-b2d4-5f6a7b8c9d0e"
+
+
+@pytest.mark.parametrize("kind", ["Job", "JobSet", "TrainJob", "PyTorchJob", "VolcanoJob"])
+@pytest.mark.parametrize(("launch", "status"), [(NEW_UID, "done"), (OLD_UID, "job_over")])
+async def test_an_order_names_its_job_by_the_uid(start, kind: str, launch: str, status: str):
+    kube, scheduler = await start(kind)
+    for pod in kube.pods.values():
+        pod["metadata"]["labels"]["batch.kubernetes.io/controller-uid"] = NEW_UID
+    done = await scheduler.restart(msgspec.structs.replace(RESTART, launch=launch))
+    assert done.status == status
+    has_changed = any(method != "GET" for method, _, _ in kube.requests)
+    assert has_changed == (status == "done")
+
+
+async def test_a_launch_from_a_config_map_is_not_taken_for_another_jobs_uid(start) -> None:
+    kube, scheduler = await start("Job")
+    source = {"configMapKeyRef": {"name": "run", "key": "id"}}
+    for pod in kube.pods.values():
+        variables = [{"name": "OUTRIDER_LAUNCH", "valueFrom": source}]
+        pod["spec"]["containers"] = [{"name": "train", "env": variables}]
+    done = await scheduler.restart(msgspec.structs.replace(RESTART, launch=OLD_UID))
+    assert done.status == "done"
+
+
+@pytest.mark.parametrize("kind", ["Job", "JobSet", "VolcanoJob"])
+@pytest.mark.parametrize("launch", [None, "1767225600"])
+@pytest.mark.parametrize(
+    ("created", "status"), [("2026-05-17T09:00:00Z", "done"), ("2026-05-17T09:08:09Z", "job_over")]
+)
+async def test_an_order_leaves_a_job_alone_that_was_created_after_it(
+    start, kind: str, launch: str | None, created: str, status: str
+) -> None:
+    kube, scheduler = await start(kind)
+    kube.top["metadata"]["creationTimestamp"] = created
+    data = msgspec.structs.replace(RESTART, launch=launch)
+    message = Message(type="job.restart.requested", timestamp="2026-05-17T09:08:07.5Z", data=data)
+    assert (await carry_out(scheduler, message)).status == status
 
 
 async def test_refuses_to_restart_pods_without_owner(start) -> None:
@@ -584,9 +625,10 @@ async def test_leaves_a_job_suspended_that_a_person_has_suspended(start) -> None
     assert kube.suspended and not kube.pods
 
 
-async def test_an_order_for_a_deleted_jobset_ends(both) -> None:
-    kube, scheduler = both
+@pytest.mark.parametrize("kind", ["Job", "JobSet"])
+async def test_an_order_for_a_deleted_job_ends(start, kind: str) -> None:
+    kube, scheduler = await start(kind)
     kube.pods.clear()
     kube.owners.clear()
-    gone = msgspec.structs.replace(RESTART, launch="0b9d4c1e-52a7-4f0e-9a41-7c3de1f2a6b8")
+    gone = msgspec.structs.replace(RESTART, launch=OLD_UID)
     assert (await scheduler.restart(gone)).status == "job_over"

@@ -1,0 +1,66 @@
+"""Tell the job that an order means from a later one of the same name. Pure.
+
+Orders are retried, and a user may delete a job and apply it again meanwhile. The example manifests
+pass the job's uid on as `OUTRIDER_LAUNCH`. For other jobs only the time of their creation is left.
+"""
+
+import json
+import re
+from collections.abc import Sequence
+from datetime import datetime
+from typing import Final
+
+from alerts.schedulers.base import TimedOrder
+from alerts.schedulers.kube_objects import FENCE, Owner
+from alerts.webhook_schema import Data
+from outrider.protocol.wire import JsonObject
+
+#: Label of a JobSet's pods with its uid.
+_JOBSET_UID: Final = "jobset.sigs.k8s.io/jobset-uid"
+_UID: Final = re.compile(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}")
+_VARIABLE: Final = "OUTRIDER_LAUNCH"
+
+
+def is_uid(launch: str | None) -> bool:
+    """Return whether a submission is named as Kubernetes names its objects."""
+    return bool(launch and _UID.fullmatch(launch))
+
+
+def has_launch(pod: JsonObject, launch: str | None) -> bool:
+    """Return whether a pod names a submission: in a label, an owner reference or a variable."""
+    return bool(launch) and json.dumps(launch) in json.dumps([pod["metadata"], pod["spec"]])
+
+
+def are_of_another_launch(pods: Sequence[JsonObject], launch: str | None) -> bool:
+    """Return whether there are pods, and all belong to another submission than this one."""
+    if not pods or not launch or any(has_launch(pod, launch) for pod in pods):
+        return False
+    if any(map(_hides_launch, pods)):
+        return False
+    is_jobset = all(_JOBSET_UID in (pod["metadata"].get("labels") or {}) for pod in pods)
+    # Without the variable, `outrider run` names the submission after the time of its start.
+    return is_uid(launch) or (is_jobset and not launch.isdecimal())
+
+
+def _hides_launch(pod: JsonObject) -> bool:
+    """Return whether a pod gets its submission's name from a command, a ConfigMap or a Secret."""
+    containers = pod["spec"].get("containers") or ()
+    return f"{_VARIABLE}=" in json.dumps(containers) or any(
+        variable.get("name") == _VARIABLE and "fieldRef" not in variable["valueFrom"]
+        for container in containers
+        for variable in container.get("env") or ()
+        if "valueFrom" in variable
+    )
+
+
+def is_later_job(owners: Sequence[Owner], order: Data, *, has_pods: bool) -> bool:
+    """Return whether the owners, nearest first, are those of a job that the order cannot mean."""
+    if any(owner.uid == order.launch for owner in owners):
+        return False
+    top = owners[-1]
+    if not has_pods and is_uid(order.launch) and FENCE not in top.annotations:
+        return True
+    created = top.body["metadata"].get("creationTimestamp")
+    if not (created and isinstance(order, TimedOrder)):
+        return False
+    return datetime.fromisoformat(created) > order.decided
