@@ -480,8 +480,8 @@ class ResultDetail(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
         status: HTTP status of the receiver; `said`: its answer in one line.
         reason_code: why it failed, a stable word; `error`: the same as a sentence.
         would_send: body of a dry run; `to`: the names of its targets.
-        result: `done`, or why there was nothing left to do; `attempt`, `nodes`, `kind`, `pods`,
-            `kueue`: what a scheduler started.
+        result: a scheduler's answer: `done`, `failed`, or why there was nothing left to do;
+            `attempt`, `nodes`, `kind`, `pods`, `kueue`: what it started.
         members: URL of each Alertmanager -> its answer.
         step, manifest, path: the snapshot that was committed.
     """

@@ -166,7 +166,7 @@ class SchedulerSender:
                 reason=error.reason,
                 reason_code=error.code,
                 retry_seconds=error.wait,
-                detail=ResultDetail(reason_code=error.code),
+                detail=ResultDetail(reason_code=error.code, result="failed"),
             )
         except InputError as error:  # an unreadable token file, which an operator can fix
             return Attempt(outcome="retry", reason=str(error), reason_code="unauthorised")

@@ -441,7 +441,10 @@ class SlurmScheduler:
             if job.states & FAILED:
                 reason = f"job {number} did not start: {'+'.join(sorted(job.states))}"
                 raise SchedulerError(reason, "busy", again=True)
-            if job.states & ENDED or read_fence(job.comment) != order.fence:
+            if job.states & ENDED:
+                reason = f"job {number} has ended meanwhile: {'+'.join(sorted(job.states))}"
+                raise SchedulerError(reason, "job_over", again=False)
+            if read_fence(job.comment) != order.fence:
                 return ()
             seen_running += "RUNNING" in job.states
             if seen_running > 1:  # nodes refuse a job within milliseconds

@@ -355,7 +355,8 @@ class Council:
         if result.outcome == "failed" and result.detail.reason_code == "spare_unfit":
             retry = self.recovery.reject_spares(incident, action)
             return self.store.act(incident, now) if retry else []
-        if action.action == "restart" and result.detail.result == "job_over":
+        answers = (result.detail.result, result.detail.reason_code)
+        if action.action == "restart" and "job_over" in answers:
             # A person cancelled it, or its time was over, before it could be restarted.
             job = str(action.job)
             reason = f"{job} has ended"

@@ -12,6 +12,7 @@ from typing import Any, Final
 import msgspec
 import structlog
 
+from detectors.ledger.action_results import TargetAnswer, combine_answers
 from detectors.ledger.protocol import (
     AuditRecord,
     Commit,
@@ -587,24 +588,21 @@ def _move_deadlines(
 
 
 def results(database: sqlite3.Connection, now: float) -> list[ActionResult]:
-    """Return outcomes that the council has not handled: failed if one of the rows is dead."""
+    """Return the outcomes that the council has not handled, oldest first."""
     found = database.execute(
-        "SELECT decision_id, SUM(state = 'dead'), SUM(state IN ('done', 'dead')) = COUNT(*),"
-        " MAX(error), MAX(detail) FROM outbox WHERE told = 0 AND decision_id IN"
+        "SELECT decision_id, target, state, error, detail FROM outbox WHERE told = 0"
+        " AND decision_id IN (SELECT decision_id FROM outbox WHERE told = 0 AND decision_id IN"
         " (SELECT decision_id FROM outbox WHERE told = 0"
         " AND (state IN ('done', 'dead') OR deadline <= ?1)) GROUP BY decision_id"
         " HAVING SUM(state IN ('done', 'dead')) = COUNT(*) OR MIN(deadline) <= ?1"
-        " ORDER BY MIN(seq) LIMIT 500",
+        " ORDER BY MIN(seq) LIMIT 500) ORDER BY seq",
         (now,),
     )
-    return [
-        ActionResult(
-            decision_id=decision,
-            outcome=("failed" if dead else "done") if ended else "timed_out",
-            detail=msgspec.structs.replace(_read_detail(detail), error=error or None),
-        )
-        for decision, dead, ended, error, detail in found
-    ]
+    answers: dict[str, list[TargetAnswer]] = {}
+    for decision, target, state, error, detail in found:
+        answer = TargetAnswer(target, state, error, _read_detail(detail))
+        answers.setdefault(decision, []).append(answer)
+    return [combine_answers(decision, of_targets) for decision, of_targets in answers.items()]
 
 
 def _encode_text(detail: ResultDetail) -> str:

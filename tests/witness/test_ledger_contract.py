@@ -7,6 +7,7 @@ from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
+import msgspec
 import pytest
 from support.votes import make_vote
 from witness_doubles import CaughtUp
@@ -263,6 +264,52 @@ async def test_a_row_sent_to_two_targets_is_done_when_both_are(pair: tuple[Ledge
     assert [(result.decision_id, result.outcome) for result in await ledger.results()] == [
         ("a", "done")
     ]
+
+
+ANSWERS = {
+    "received": ("done", ResultDetail(status=200)),
+    "receiver refuses": ("dead", ResultDetail(reason_code="refused")),
+    "receiver hangs": ("pending", None),
+    "restarted": ("done", ResultDetail(result="done", attempt=2)),
+    "cancelled": ("done", ResultDetail(result="job_over")),
+    "bad spare": ("dead", ResultDetail(result="failed", reason_code="spare_unfit")),
+    "not mine": ("dead", ResultDetail(result="failed", reason_code="no_such_job")),
+}
+
+
+@pytest.mark.parametrize("targets", [("a", "z"), ("z", "a")])
+@pytest.mark.parametrize(
+    ("deciding", "other", "outcome"),
+    [
+        ("cancelled", "received", "done"),
+        ("cancelled", "not mine", "done"),
+        ("restarted", "receiver refuses", "done"),
+        ("restarted", "receiver hangs", "done"),
+        ("restarted", "cancelled", "done"),
+        ("bad spare", "received", "failed"),
+        ("bad spare", "receiver refuses", "failed"),
+        ("bad spare", "receiver hangs", "failed"),
+        ("receiver refuses", "received", "failed"),
+    ],
+)
+async def test_one_targets_answer_does_not_hide_anothers(
+    pair: tuple[Ledger, Ledger], targets: tuple[str, str], deciding: str, other: str, outcome: str
+) -> None:
+    ledger, deliverer = pair
+    await commit_rows(ledger, a_row("r", deadline=-1.0))
+    await deliverer.fan_out("r", list(targets))
+    errors = set()
+    for target, name in zip(targets, (deciding, other), strict=True):
+        state, detail = ANSWERS[name]
+        if state == "done":
+            await deliverer.mark_done(f"r.{target}", detail)
+        elif state == "dead":
+            await deliverer.mark_dead(f"r.{target}", name, detail)
+            errors.add(f"{target}: {name}")
+    (result,) = await ledger.results()
+    assert result.outcome == outcome
+    assert msgspec.structs.replace(result.detail, error=None) == ANSWERS[deciding][1]
+    assert set(result.detail.error.split("; ") if result.detail.error else ()) == errors
 
 
 async def test_returns_a_result_until_it_was_handled(pair: tuple[Ledger, Ledger]) -> None:
