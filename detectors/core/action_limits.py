@@ -289,15 +289,6 @@ class Approvals:
         return min(self.deadlines.values(), default=float("inf"))
 
 
-@dataclass(slots=True)
-class FailureCount:
-    """How often a job failed since its newest committed snapshot. `attempt`: the last counted."""
-
-    committed: int = -1
-    failures: int = 0
-    attempt: int = -1
-
-
 class SafetyState(TypedDict):
     """`Safety` as the ledger stores it."""
 

@@ -302,6 +302,7 @@ class Council:
             self.cluster.count("vote of an unknown witness")
             return []
         self.quorum.add_view(view, now)
+        self.recovery.note_steps(view.jobs, now)
         decisions: list[Decision] = []
         for incident in list(self.open.values()):
             if incident.state is State.SUSPECTED:

@@ -8,7 +8,6 @@ import msgspec
 
 from detectors.core.action_limits import (
     DRASTIC,
-    FailureCount,
     Guard,
     GuardState,
     MassBrake,
@@ -16,6 +15,7 @@ from detectors.core.action_limits import (
     SafetyState,
 )
 from detectors.core.consequences import is_exit
+from detectors.core.crash_loops import FailureCount
 from detectors.core.recent_snapshots import RecentSnapshots
 from detectors.core.state import JOBS_MAX, ClusterState, JobState
 from outrider.config.policy import Policy
@@ -359,7 +359,7 @@ class Recovery:
         quarantined: node out of service -> incident that took it out.
         replaced: job -> (attempt, slots that its restart moves).
         restarts: job -> its newest restart that was ordered or refused.
-        failures: job -> how often it failed since its newest snapshot.
+        failures: job -> how often it has failed without progress.
         held: incidents whose actions a brake, a pause or a maintenance holds back; tried again when
             that is over.
     """
@@ -681,15 +681,13 @@ class Recovery:
         limit = self.policy.crash_loop_attempts
         for state in affected_jobs(incident, self.cluster):
             count = self.failures.setdefault(state.name, FailureCount())
-            # A second fault of the same attempt amends the recovery; it does not count again.
-            if count.attempt != state.attempt:
-                count.attempt = state.attempt
-                count.failures += 1
+            unseen_seconds = 0.0 if state.reported else now - state.began_t
+            count.add_failure(state.attempt, unseen_seconds)
             if limit and count.failures > limit + 1:
                 incident.details.crash_loop = CrashLoop(
                     job=state.name, failures=count.failures, committed=count.committed
                 )
-                refused = f"crash_loop: it failed {count.failures} times without a new snapshot"
+                refused = f"crash_loop: it failed {count.failures} times without progress"
                 restart = NewestRestart(
                     attempt=state.attempt, incident=incident.id, decided_t=now, refused=refused
                 )
@@ -843,6 +841,13 @@ class Recovery:
         count.failures = 0
         return had_failures
 
+    def note_steps(self, steps: Mapping[str, tuple[int, int]], now: float) -> None:
+        """Note the attempt and the newest step of running jobs, as a witness sees them."""
+        for job, (attempt, step) in steps.items():
+            state = self.cluster.jobs.get(job)
+            if state is not None and state.attempt == attempt and not state.ended:
+                self.failures.setdefault(job, FailureCount()).note_step(attempt, step, now)
+
     def forget(self, job: str) -> bool:
         """Forget a job that ended. Return whether anything was known of it."""
         failures = self.failures.pop(job, None)
@@ -955,6 +960,7 @@ class Recovery:
             "loops": {
                 job: [count.committed, count.failures, count.attempt]
                 for job, count in self.failures.items()
+                if (count.committed, count.attempt) != (-1, -1)
             },
             "restarts": msgspec.to_builtins(self.restarts),
             "held": list(self.held),

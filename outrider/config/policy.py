@@ -118,7 +118,8 @@ class PolicySection(DetectionSection, frozen=True, kw_only=True, forbid_unknown_
     #: What happens without an approval in time: `refuse` takes no action, and a later approval has
     #: no effect; `act` carries the actions out.
     approval_default: Literal["refuse", "act"] = "refuse"
-    #: Number of failures of a job without a new complete snapshot. After one more it restarts from
+    #: Number of failures of a job without progress between them: a new complete snapshot, a later
+    #: step, or ten minutes of training that end at another step. After one more it restarts from
     #: the snapshot before the newest; after two more it is not restarted. 0: no limit.
     crash_loop_attempts: int = 3
     #: Repairs that are ordered for a node that is out of service, if its fault calls for one. Each
