@@ -13,7 +13,6 @@ import os
 import re
 import stat
 import time
-from collections import defaultdict
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, ClassVar
@@ -33,9 +32,10 @@ from collectors.runtime.types import (
     Readings,
 )
 from outrider.errors import InputError
-from outrider.parsers.flight import Call, RankDump, Status, make_dump, read_json, read_pickle
+from outrider.parsers.flight import RankDump, make_dump, read_json, read_pickle
+from outrider.parsers.flight_progress import summarize
 from outrider.rank_environment import DUMP_FILES, DUMP_PIPE
-from outrider.signals import GroupRecord, Signal
+from outrider.signals import Signal
 from outrider.system.safe_paths import open_users_file, open_users_pipe
 
 LIST_SECONDS = 1.0
@@ -50,61 +50,7 @@ REQUEST_SECONDS = 3.0
 NAMES_PER_SECOND = 1024
 #: After this time, further dumps wait for the next reading.
 READING_SECONDS = 3.0
-#: Peers that are named for one group of one rank; with more, none is.
-PEERS_MAX = 16
 _RANK = re.compile(r"(\d{1,9})(?:\.json|\.pickle|\.pkl)?$")
-
-
-def summarize(dump: RankDump) -> dict[str, GroupRecord]:
-    """Return how far the rank was in each group."""
-    calls: dict[str, list[Call]] = defaultdict(list)
-    for call in dump.calls:
-        calls[call.group].append(call)
-    # Unless TORCH_NCCL_ENABLE_TIMING is set, PyTorch does not record what a device has started.
-    is_timed = any(one.started >= 0 for one in dump.status.values()) or any(
-        call.state == "started" for call in dump.calls
-    )
-    return {
-        group: _summarize_group(dump, group, calls[group], is_timed)
-        for group in dict.fromkeys([*dump.status, *calls])
-    }
-
-
-def _summarize_group(dump: RankDump, group: str, calls: list[Call], is_timed: bool) -> GroupRecord:
-    collectives = [call for call in calls if not call.p2p]
-    status = dump.status.get(group)
-    if status is None or len(collectives) < len(calls):
-        # The status is that of the newest operation, and sends and receives have their own numbers.
-        status = Status(enqueued=-1, started=-1, completed=-1)
-    enqueued = max([status.enqueued, *(call.seq for call in collectives)])
-    completed = max([status.completed, *(c.seq for c in collectives if c.state == "completed")])
-    started = max(
-        [status.started, completed, *(c.seq for c in collectives if c.state == "started")]
-    )
-    newest = next((call for call in reversed(collectives) if call.seq == enqueued), None)
-    transfers = [call for call in calls if call.p2p and call.state != "completed"]
-    members = dump.members.get(group, ())
-    # Of a group without entries it is not known whether its status counts collectives.
-    is_known = bool(collectives) or (not calls and enqueued > completed)
-    return GroupRecord(
-        enqueued=enqueued if is_known else None,
-        started=(started if is_timed else -1) if is_known else None,
-        completed=completed if is_known else None,
-        op=newest.op if newest else None,
-        shape=newest.shape if newest else None,
-        size=len(members) or None,
-        first=min(members, default=None),
-        on_device=any(call.backend not in ("", "gloo") for call in calls),
-        peers=_peers(transfers, members) if transfers else None,
-        transferring=any(c.state == "started" for c in transfers) if is_timed else None,
-    )
-
-
-def _peers(transfers: list[Call], members: tuple[int, ...]) -> tuple[int, ...]:
-    """Return the other ends of sends and receives, as ranks of the job."""
-    ends = {call.source if "recv" in call.op else call.target for call in transfers}
-    peers = {members[end] if end < len(members) else end for end in ends if end is not None}
-    return tuple(sorted(peers)) if len(peers) <= PEERS_MAX else ()
 
 
 @dataclass(slots=True)

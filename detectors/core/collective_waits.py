@@ -132,7 +132,7 @@ def read_records(records: Records) -> dict[int, dict[str, Progress]]:
     shared = {name for name, ranks in firsts.items() if len(ranks) > 1}
     return {
         rank: {
-            f"{name}#{record.first}" if name in shared else name: _progress(record)
+            f"{name}#{record.first}" if name in shared else name: progress_of(record)
             for name, record in mine.items()
         }
         for rank, mine in records.items()
@@ -344,7 +344,8 @@ def timeout_record(payload: CollectiveTimeoutPayload) -> dict[str, GroupRecord]:
     return {str(payload.group or "default"): record}
 
 
-def _progress(record: GroupRecord) -> Progress:
+def progress_of(record: GroupRecord) -> Progress:
+    """Return the record of one group in typed form."""
     seq = record.seq
     call = Call(record.op, str(record.shape or "")) if record.op else None
     enqueued = _number(record.enqueued)

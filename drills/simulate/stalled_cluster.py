@@ -8,13 +8,13 @@ from typing import Any
 
 import msgspec
 
-from collectors.flight import summarize
 from drills.harness.core_cluster import Cluster, small_fleet
 from drills.simulate.hangs import Layout
 from drills.simulate.stalled_jobs import DeviceStop, StalledJob, Style
 from outrider.config.policy import Policy, ScopeRule
 from outrider.incidents import NodeTarget
 from outrider.parsers.flight import make_dump
+from outrider.parsers.flight_progress import summarize
 from outrider.parsers.stack_places import stacks_data
 from outrider.signals import Signal, encode_batch
 

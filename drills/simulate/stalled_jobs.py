@@ -6,9 +6,9 @@ group. A collective ends when all members have started it, a send or receive whe
 After one rank is stopped, everything else runs until nothing moves.
 
 Sources: ProcessGroupNCCL.cpp (`collective`, `pointToPoint`, `endCoalescing`, `workEnqueue`) and
-FlightRecorderDetail.hpp of PyTorch 2.13 for the dumps; `Schedule1F1B` and `_batch_p2p` for
-pipelines; `FSDPParamGroup` for the order of gathers and reductions. The marks are where
-`outrider.sdk.watch.own_work` puts them. No rule is consulted.
+FlightRecorderDetail.hpp of PyTorch 2.13, and dumps of 2.14, for the dumps; `Schedule1F1B` and
+`_batch_p2p` for pipelines; `FSDPParamGroup` for the order of gathers and reductions. The marks are
+where `outrider.sdk.watch.own_work` puts them. No rule is consulted.
 """
 
 import contextlib
@@ -322,7 +322,8 @@ class StalledJob:
             for group, members in self.groups[rank].items()
         }
         status: dict[str, dict[str, int]] = {}
-        entries = []
+        entries: list[dict[str, Any]] = []
+        counters: dict[str, dict[str, int]] = {}
         for at, one in enumerate(self.programs[rank][: self.host[rank]]):
             if not one.group:
                 continue
@@ -338,13 +339,17 @@ class StalledJob:
                 key = f"last_{word}_collective"
                 mine[key] = one.seq if is_so else mine.get(key, -1)
             state = "completed" if is_completed else "started" if is_started else "scheduled"
+            # Every entry has both counters of its group.
+            counts = counters.setdefault(one.group, {"collective_seq_id": 0, "p2p_seq_id": 0})
+            counts["p2p_seq_id" if one.transfers else "collective_seq_id"] = one.seq
             for name, has_events in self._titles(rank, one):
                 entries.append(
                     {
+                        "record_id": len(entries),
                         "pg_id": int(names[one.group]),
                         "process_group": [names[one.group], f"mesh_{one.group}"],
-                        "is_p2p": bool(one.transfers),
-                        "p2p_seq_id" if one.transfers else "collective_seq_id": one.seq,
+                        "is_p2p": name.startswith(("send", "recv")),
+                        **counts,
                         "profiling_name": f"nccl:{name}",
                         "state": state if has_events else "scheduled",
                         "retired": has_events and is_completed,

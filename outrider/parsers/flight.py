@@ -7,6 +7,11 @@ hold None.
 
 Groups are known by their name, the key of `pg_config`, which all members share. `pg_id`, the key of
 `pg_status`, only counts the groups of one rank.
+
+A batch (`batch_isend_irecv`, an all-gather of unequal sizes) has one entry for each of its calls,
+which stay `scheduled` for ever, and then one named `coalesced` or `..._coalesced` with its state.
+That last entry has `is_p2p: False` whatever it holds, and repeats both counters of its group.
+Sources: `ProcessGroupNCCL::endCoalescing`, and dumps of PyTorch 2.14.
 """
 
 import io
@@ -16,9 +21,12 @@ import pickletools
 import re
 import struct
 from collections.abc import Callable
+from dataclasses import dataclass
+from itertools import pairwise, takewhile
 from typing import Any, ClassVar, Final
 
 import msgspec
+from msgspec.structs import replace
 
 from outrider.errors import InputError
 from outrider.user_text import TOO_DEEP
@@ -28,6 +36,8 @@ DUMP_BYTES_MAX: Final = 512 << 20
 #: Entries read of one dump: ten times the recorder's default buffer.
 ENTRIES_MAX: Final = 20_000
 RANKS_MAX: Final = 200_000
+#: The operation of the entry that ends a batch, or the end of its name.
+_BATCH: Final = "coalesced"
 
 #: Opcodes that call or import something, or refer to data outside the file. A flight record needs
 #: none of them.
@@ -201,33 +211,76 @@ def make_dump(raw: Any, rank: int | None = None, file: str | None = None) -> Ran
         raise InputError("is not a flight record: it has neither entries nor pg_status", file=file)
     members, names = _groups(_table(raw, "pg_config"))
     entries = [one for one in _list(raw.get("entries"))[-ENTRIES_MAX:] if isinstance(one, dict)]
-    calls = _with_state_of_batch([call for one in entries if (call := _call(one)) is not None])
     status = {
         _key(key): progress
         for key, value in _table(raw, "pg_status").items()
         if (progress := _status(value)) is not None
     }
+    status = _by_name(status, entries, list(members))
     own_rank = _integer(raw.get("rank"))
     return RankDump(
         rank=rank if own_rank is None else own_rank,
         members=members,
         names=names,
-        status=_by_name(status, entries, list(members)),
-        calls=calls,
+        status=status,
+        calls=_calls(entries, status),
     )
 
 
-def _with_state_of_batch(calls: list[Call]) -> tuple[Call, ...]:
-    """Give the sends and receives of a batch its state: their own entries are never updated."""
-    batches = {
-        (one.group, one.seq): one.state for one in calls if one.p2p and one.op == "coalesced"
-    }
-    return tuple(
-        msgspec.structs.replace(one, state=batches[one.group, one.seq])
-        if one.p2p and one.state == "scheduled" and (one.group, one.seq) in batches
-        else one
-        for one in calls
-    )
+@dataclass(slots=True)
+class _Entry:
+    """A call, and the counters of its group when it was recorded. None: the entry lacks one."""
+
+    call: Call
+    collectives: int | None
+    transfers: int | None
+
+    def includes(self, earlier: "_Entry") -> bool:
+        """Return whether an entry that precedes this end of a batch belongs to the batch."""
+        if earlier.transfers != self.transfers or earlier.call.op.endswith(_BATCH):
+            return False
+        return self.call.op == _BATCH if earlier.call.p2p else earlier.call.seq == self.collectives
+
+    def ends_transfers(self, previous: "_Entry | None") -> bool:
+        """Return whether this ends a batch of sends and receives alone."""
+        if self.call.op != _BATCH:
+            return False
+        if previous is None:  # its calls have left the buffer
+            return bool(self.transfers)
+        return previous.call.p2p and previous.collectives in (None, self.collectives)
+
+
+def _calls(entries: list[dict[Any, Any]], status: dict[str, Status]) -> tuple[Call, ...]:
+    """Return the calls of a dump. Those of a batch get the state of the batch."""
+    numbers = [number for one in entries if (number := _integer(one.get("record_id"))) is not None]
+    # A dump with `onlyActive` leaves out the ends of completed batches, but not their calls.
+    has_gaps = any(after > before + 1 for before, after in pairwise(numbers))
+    found = []
+    by_group: dict[str, list[_Entry]] = {}
+    for raw in entries:
+        if (call := _call(raw)) is None:
+            continue
+        at = status.get(call.group)
+        is_over = at is not None and not at.completed < call.seq <= at.enqueued
+        if has_gaps and is_over and call.p2p and call.state == "scheduled":
+            call = replace(call, state="completed")
+        entry = _Entry(call, _counter(raw, "collective_seq_id"), _counter(raw, "p2p_seq_id"))
+        earlier = by_group.setdefault(call.group, [])
+        if call.op.endswith(_BATCH):
+            for member in takewhile(entry.includes, reversed(earlier)):
+                if has_gaps or member.call.state == "scheduled":
+                    member.call = replace(member.call, state=call.state)
+            if entry.ends_transfers(earlier[-1] if earlier else None):
+                entry.call = replace(call, p2p=True, seq=entry.transfers or 0)
+        earlier.append(entry)
+        found.append(entry)
+    return tuple(one.call for one in found)
+
+
+def _counter(entry: dict[Any, Any], key: str) -> int | None:
+    """Return a counter of an entry. Before PyTorch 2.4, `seq_id` counted all calls."""
+    number = _integer(entry.get(key))
+    return _integer(entry.get("seq_id")) if number is None else number
 
 
 def _groups(config: dict[Any, Any]) -> tuple[dict[str, tuple[int, ...]], dict[str, str]]:
@@ -274,9 +327,7 @@ def _by_name(
 def _call(entry: dict[Any, Any]) -> Call | None:
     name = _text(entry.get("profiling_name"))
     p2p = bool(entry.get("is_p2p")) or bool(re.search(r":(?:send|recv) \d", name))
-    seq = _integer(entry.get("p2p_seq_id" if p2p else "collective_seq_id"))
-    if seq is None:
-        seq = _integer(entry.get("seq_id"))
+    seq = _counter(entry, "p2p_seq_id" if p2p else "collective_seq_id")
     if seq is None:
         return None
     state = _text(entry.get("state")) or "scheduled"

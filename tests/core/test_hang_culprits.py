@@ -6,7 +6,6 @@ from dataclasses import replace
 import msgspec
 import pytest
 
-from collectors.flight import summarize
 from detectors.core.device_positions import DevicePositions, LastDevices
 from detectors.core.rank_positions import name_ranks
 from drills.harness.core_cluster import Cluster, small_fleet
@@ -14,6 +13,7 @@ from drills.simulate.hangs import Layout
 from drills.simulate.stalled_cluster import Stall, in_step, play
 from drills.simulate.stalled_jobs import StalledJob
 from outrider.parsers.flight import make_dump
+from outrider.parsers.flight_progress import summarize
 from outrider.protocol.device_place import DevicePlace
 from outrider.signals import CollectiveErrorPayload, DevicesAt, Signal
 
@@ -55,8 +55,9 @@ def send_counts(cluster: Cluster, counts, name: str = "all_reduce", size: int = 
         status = {"last_enqueued_collective": enqueued, "last_completed_collective": completed}
         entry = {
             "pg_id": 0,
-            "is_p2p": name == "coalesced",
-            "seq_id": enqueued,
+            "is_p2p": False,
+            "collective_seq_id": 0 if name == "coalesced" else enqueued,
+            "p2p_seq_id": enqueued if name == "coalesced" else 0,
             "profiling_name": f"nccl:{name}",
             "state": "completed" if enqueued == completed else "scheduled",
         }

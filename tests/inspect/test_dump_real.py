@@ -8,13 +8,13 @@ from pathlib import Path
 
 import pytest
 
-from collectors.flight import summarize
 from detectors.core.collective_waits import head_of_chain
 from detectors.inspect.context import make_context
 from detectors.inspect.kinds import analyzer_of
 from detectors.inspect.sources import Source
 from drills.harness.ports import free_port
 from outrider.parsers.flight import make_dump, read_pickle
+from outrider.parsers.flight_progress import summarize
 
 SCRIPT = """
 import os, sys, time

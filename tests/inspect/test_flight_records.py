@@ -7,13 +7,13 @@ from typing import Any
 
 import pytest
 
-from collectors.flight import summarize
 from detectors.core.collective_waits import head_of_chain
 from detectors.inspect.context import make_context
 from detectors.inspect.kinds import analyzer_of, guess_kind
 from detectors.inspect.sources import Source
 from outrider.errors import InputError
 from outrider.parsers.flight import make_dump
+from outrider.parsers.flight_progress import summarize
 
 #: Last collective enqueued, started and completed.
 DONE, QUEUED, RUNNING, AHEAD = (9, 9, 9), (10, 9, 9), (10, 10, 9), (10, 10, 10)

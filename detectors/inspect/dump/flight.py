@@ -1,16 +1,18 @@
 """Analysis of flight records of several ranks: who holds up the collectives.
 
-Which rank all others wait for is found by the detector's core; this module reads the dumps for it,
-adds point-to-point calls, and explains the answer. A rank without a dump is missing *data*;
-only if every chain ends there is it a suspect.
+Which rank all others wait for is found by the detector's core; this module reads the dumps for it
+as an agent does, and explains the answer. A rank without a dump is missing *data*; only if every
+chain ends there is it a suspect.
 """
 
 from collections import Counter
 from collections.abc import Iterable, Set
 from dataclasses import dataclass, replace
+from itertools import product
 from typing import Final
 
 from detectors.core.collective_waits import (
+    TRANSFER,
     Call,
     Groups,
     Head,
@@ -18,11 +20,13 @@ from detectors.core.collective_waits import (
     Wait,
     find_waits,
     head_of,
+    progress_of,
 )
 from detectors.inspect.context import Context
 from detectors.inspect.findings import EvidenceLine, Finding, finding
-from outrider.parsers.flight import RankDump, Status
-from outrider.signals import Subject
+from outrider.parsers.flight import RankDump
+from outrider.parsers.flight_progress import other_end, summarize
+from outrider.signals import GroupRecord, Subject
 
 #: Ranks without a dump that are at most this part of all may be dead; more are missing data.
 MINORITY: Final = 0.34
@@ -55,10 +59,12 @@ def analyze_flight_records(
         return []
     unread = damaged - latest.keys() | {None for one in dumps if one.dump.rank is None}
     progress, groups = _read_groups(latest)
-    waits = find_waits(progress, groups, len(latest)) + _pairs(latest)
+    waits = find_waits(progress, groups, len(latest))
+    head = head_of(waits)
+    if head is None:
+        waits = _without_matched_transfers(waits, latest)
     if not waits:
         return _left_behind(progress, groups, latest, context)
-    head = head_of(waits)
     if unread and (head is None or head.missing):
         silent = tuple(rank for rank in head.ranks if rank not in unread) if head else ()
         if head is None or not silent or None in unread:
@@ -104,17 +110,14 @@ def _read_groups(latest: dict[int, DumpFile]) -> tuple[dict[int, dict[str, Progr
     names: dict[tuple[str, tuple[int, ...]], str] = {}
     titles: Counter[str] = Counter()
     progress: dict[int, dict[str, Progress]] = {rank: {} for rank in latest}
-    timed: set[str] = set()
-    on_gpus: set[str] = set()
     for rank, one in sorted(latest.items()):
         dump = one.dump
-        calls: dict[str, dict[int, tuple[Call, str]]] = {}
+        records = summarize(dump)
+        calls: dict[str, dict[int, Call]] = {}
         for call in dump.calls:
             if not call.p2p:
-                kept = (Call(call.op, call.shape), call.state)
-                calls.setdefault(call.group, {})[call.seq] = kept
-        devices = {call.group for call in dump.calls if call.backend not in ("", "gloo")}
-        for key in sorted(set(dump.members) | set(dump.status) | set(calls)):
+                calls.setdefault(call.group, {})[call.seq] = Call(call.op, call.shape)
+        for key in sorted(dump.members.keys() | records.keys()):
             members = dump.members.get(key, ())
             name = names.get((key, members))
             if name is None:
@@ -122,17 +125,9 @@ def _read_groups(latest: dict[int, DumpFile]) -> tuple[dict[int, dict[str, Progr
                 name = f"{title}#{titles[title]}" if titles[title] else title
                 names[key, members] = name
                 titles[title] += 1
-            status, mine = dump.status.get(key), calls.get(key, {})
-            progress[rank][name] = _progress(status, mine)
-            if (status and status.started >= 0) or any(s == "started" for _, s in mine.values()):
-                timed.add(name)
-            if key in devices:
-                on_gpus.add(name)
-    # Unless TORCH_NCCL_ENABLE_TIMING is set, PyTorch does not record what a device has started.
-    for known in progress.values():
-        for name, at in known.items():
-            started = at.started if name in timed else -1
-            known[name] = at._replace(started=started, final=name in timed or name in on_gpus)
+            at = progress_of(records.get(key, GroupRecord()))
+            is_final = at.final or at.started >= 0
+            progress[rank][name] = at._replace(calls=calls.get(key, {}), final=is_final)
     groups = {name: [members] for (_, members), name in names.items() if members}
     for name in names.values():
         if name not in groups:
@@ -140,60 +135,29 @@ def _read_groups(latest: dict[int, DumpFile]) -> tuple[dict[int, dict[str, Progr
     return progress, groups
 
 
-def _progress(status: Status | None, calls: dict[int, tuple[Call, str]]) -> Progress:
-    """Return how far a rank is in a group.
+def _without_matched_transfers(waits: list[Wait], latest: dict[int, DumpFile]) -> list[Wait]:
+    """Drop the sends and receives whose other end is called too: a running job has those."""
+    unfinished = {
+        (rank, other_end(call, one.dump.members.get(call.group, ())), "recv" in call.op)
+        for rank, one in latest.items()
+        for call in one.dump.calls
+        if call.p2p and call.state != "completed"
+    }
+    unmatched = {
+        (rank, peer)
+        for rank, peer, is_receive in unfinished
+        if peer is not None and (peer, rank, not is_receive) not in unfinished
+    }
+    return [
+        wait
+        for wait in waits
+        if wait.op != TRANSFER
+        or any(pair in unmatched for pair in product(wait.waiting, wait.absent + wait.unknown))
+    ]
 
-    Where the status does not know, the entries do.
-    """
-    done = max((seq for seq, (_, state) in calls.items() if state == "completed"), default=-1)
-    begun = max((seq for seq, (_, state) in calls.items() if state != "scheduled"), default=-1)
-    known = max(calls, default=-1)
-    if status is None:
-        status = Status(enqueued=-1, started=-1, completed=-1)
-    return Progress(
-        max(status.enqueued, known),
-        status.started if status.started >= 0 else begun,
-        status.completed if status.completed >= 0 else done,
-        calls={seq: call for seq, (call, _) in calls.items()},
-    )
 
-
-def _pairs(latest: dict[int, DumpFile]) -> list[Wait]:
-    """Return point-to-point calls that do not end.
-
-    The end that has not called its side is absent.
-    """
-    posted: set[tuple[int, int, str]] = set()
-    unfinished = []
-    for rank, one in latest.items():
-        for call in one.dump.calls:
-            if not call.p2p or call.source is None or call.target is None:
-                continue
-            if call.state == "completed":
-                continue
-            members = one.dump.members.get(call.group, ())
-            source, target = (
-                members[end] if end < len(members) else end for end in (call.source, call.target)
-            )
-            posted.add((source, target, "recv" if "recv" in call.op else "send"))
-            unfinished.append((rank, source, target, call))
-    found = []
-    for rank, source, target, call in unfinished:
-        peer = source if rank == target else target
-        if peer == rank or (source, target, "send" if rank == target else "recv") in posted:
-            continue
-        found.append(
-            Wait(
-                group=f"{source}->{target}",
-                number=call.seq,
-                op=call.op,
-                waiting=(rank,),
-                absent=(peer,) if peer in latest else (),
-                unknown=() if peer in latest else (peer,),
-                running=(rank,),
-            )
-        )
-    return found
+def _operation(wait: Wait) -> str:
+    return f"a {TRANSFER}" if wait.op == TRANSFER else f"{wait.op} {wait.number}"
 
 
 def _lines(
@@ -214,7 +178,7 @@ def _lines(
         if first is not None:
             for_whom = f" for rank {', '.join(map(str, wait.absent[:8]))}" if wait.absent else ""
             who = ", ".join(map(str, wait.waiting[:16]))
-            text = f"group {wait.group}: ranks {who} wait in {wait.op} {wait.number}{for_whom}"
+            text = f"group {wait.group}: ranks {who} wait in {_operation(wait)}{for_whom}"
             one = latest[first]
             shown.append(EvidenceLine(line=one.line, text=text, file=one.file))
     return shown
@@ -239,7 +203,7 @@ def _blame(head: Head, waits: list[Wait], latest: dict[int, DumpFile], context: 
     direct = [one for one in waits if set(one.absent) & set(head.ranks)]
     direct = [one for one in direct if one.stuck or not head.stuck]
     first = min(direct, key=lambda one: (len(one.waiting) + len(one.absent), one.group))
-    call = f"{first.op} {first.number} of group {first.group}"
+    call = f"{_operation(first)} of group {first.group}"
     if head.stuck and all(one.unfinished for one in direct):
         seen = (
             f"The GPU of {_names(head.ranks).lower()} stopped before the end of a collective that "
@@ -393,7 +357,7 @@ def _all_joined(waits: list[Wait], latest: dict[int, DumpFile], context: Context
     return finding(
         "job.hang",
         context.job_subject,
-        f"All ranks of group {first.group} joined {first.op} {first.number} with equal sizes, and "
+        f"All ranks of group {first.group} joined {_operation(first)} with equal sizes, and "
         "it does not end: transport between them or a GPU, no rank is late.",
         evidence=_lines((), latest, waits),
         response="restart",
