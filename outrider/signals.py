@@ -118,6 +118,9 @@ class Subject(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, gc=
 
 #: Sources of text that any program can print: a parsed file, and the agent's collector `logs`.
 PRINTED: Final = frozenset({"log", "logs"})
+#: Source of what is derived from the series of a metrics store. A series that is missing there may
+#: have been dropped, relabelled or delayed on its way.
+STORE: Final = "prometheus"
 
 
 class Signal(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
@@ -377,7 +380,10 @@ class RecoveryAction(msgspec.Struct, gc=False):
 
 
 class XidPayload(GpuPayload):
-    """Fields of an Xid or SXid, as `outrider.parsers.xid` reads them from the driver's line."""
+    """Fields of an Xid or SXid, as `outrider.parsers.xid` reads them from the driver's line.
+
+    `may_be_old`: it seems new only because its series was missing from a store before.
+    """
 
     name: str | int | None = None
     pid: int | str | None = None
@@ -391,6 +397,7 @@ class XidPayload(GpuPayload):
     registers: tuple[int, ...] | None = None
     recovery: RecoveryAction | None = None
     reset: dict[str, Flag] = {}
+    may_be_old: Flag = None
 
 
 class EccPayload(GpuPayload):

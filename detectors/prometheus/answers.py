@@ -45,6 +45,12 @@ class Answer(msgspec.Struct, Generic[T]):
     #: VictoriaMetrics: some of its storage nodes did not answer.
     is_partial: bool = msgspec.field(name="isPartial", default=False)
 
+    def omissions(self) -> list[str]:
+        """Return why series may be missing from this answer; empty: it is complete."""
+        # Remarks of the query engine are about the expression, not about missing data.
+        found = [one for one in self.warnings or () if not one.startswith("PromQL ")]
+        return [*found, "some of its storage did not answer"] if self.is_partial else found
+
 
 def _number(text: str) -> float | None:
     try:

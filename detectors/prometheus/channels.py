@@ -70,6 +70,8 @@ def channel_of(name: str, labels: dict[str, str]) -> Channel | None:
         # An exporter and an agent may both report a GPU, each at its own times.
         device = (name.partition("_")[0], names.uuid or names.pci or str(names.gpu))
         form = _GPU_FORMS.get(measure)
+        if measure == "xid_last":
+            part = name  # the instances of a GPU with MIG repeat its code
         return form and Channel(form, device, measure, part, factor)
     if port := ports.port_measure(name, labels):
         device = (labels.get("device") or labels.get("nic") or "?", labels.get("port") or "1")

@@ -55,6 +55,7 @@ class Store:
         name: its address without a login.
         pauses_seconds: the pauses between the tries of one request; empty: one try.
         warnings: what it said about incomplete answers.
+        partial_answers: how many of those it has given.
 
     Raises:
         InputError: a file of the section cannot be used.
@@ -70,6 +71,7 @@ class Store:
         self.name = f"{parts.scheme}://{host}{path}"
         self.pauses_seconds: tuple[float, ...] = ()
         self.requests = 0
+        self.partial_answers = 0
         self.warnings: dict[str, None] = {}
         self._login = unquote(login)
         self._tls = _tls_context(section)
@@ -144,10 +146,10 @@ class Store:
             raise self._error("does not answer as Prometheus's HTTP API does", "refused") from None
         if answer.status != "success":
             raise self._error(f"the query failed: {answer.error}", "too_large")
-        partial = ["some of its storage did not answer"] if answer.is_partial else []
-        for warning in [*(answer.warnings or ()), *partial]:
-            # Remarks of the query engine are about the expression, not about missing data.
-            if not warning.startswith("PromQL ") and len(self.warnings) < WARNINGS_MAX:
+        omissions = answer.omissions()
+        self.partial_answers += bool(omissions)
+        for warning in omissions:
+            if len(self.warnings) < WARNINGS_MAX:
                 self.warnings[one_line(warning)] = None
         return answer.data
 

@@ -1,12 +1,12 @@
 """The series of a node's GPUs from one exporter, as the signals that an agent would have sent."""
 
-import math
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 from statistics import median
 from typing import Final
 
 from detectors.prometheus.channels import Channel, Form
+from detectors.prometheus.gpu_presence import GpuPresence
 from detectors.prometheus.measures import (
     GPU_COUNTERS,
     GPU_STATE,
@@ -16,13 +16,10 @@ from detectors.prometheus.measures import (
 )
 from detectors.prometheus.screens import PRESENCE
 from detectors.prometheus.tracks import GAP_SECONDS, Reading, Track, last_before
-from outrider.parsers.dcgm import GpuLabels
-from outrider.signals import Signal, SignalData
+from outrider.parsers.dcgm import XIDS_IN_WINDOW, GpuLabels
+from outrider.signals import STORE, Signal, SignalData
 
-SOURCE: Final = "prometheus"
-#: GPUs are missing if the others were scraped so often, and for so long, without them.
-MISSING_SCRAPES: Final = 3
-MISSING_SECONDS: Final = 60.0
+SOURCE: Final = STORE
 #: Gauges that say most about a GPU that is held back, for evidence.
 _QUOTED: Final = ("throttle", "sm_mhz", "temp_c")
 #: States among the counters.
@@ -31,20 +28,38 @@ _FLAGS: Final = frozenset({"remap_pending", "remap_failed"})
 
 @dataclass(slots=True, eq=False)
 class Gpu:
-    """One GPU. `widest`: the most PCIe lanes that it has had."""
+    """One GPU.
+
+    Attributes:
+        widest: the most PCIe lanes that it has had.
+        first_scrapes: times of its first two scrapes. A series that begins before the second may
+            have been there at the first.
+        first_complete_scrapes: the same, in answers that were not partial.
+    """
 
     labels: GpuLabels
     tracks: list[Track] = field(default_factory=list)
     widest: float = 0.0
+    first_scrapes: tuple[float, ...] = ()
+    first_complete_scrapes: tuple[float, ...] = ()
 
     def one(self, measure: str) -> Track | None:
         """Return the first track of a measure."""
         return next((one for one in self.tracks if one.channel.measure == measure), None)
 
-    def times(self) -> list[float] | None:
-        """Return the scrapes of this piece that have the GPU; None: it has no gauge to tell."""
-        gauge = next((track for name in PRESENCE if (track := self.one(name))), None)
-        return None if gauge is None else [t for t, value in gauge.points if value is not None]
+    def gauge_times(self) -> list[list[float]]:
+        """Return the times of the samples in this piece, for each gauge that shows the GPU."""
+        gauges = (one for one in self.tracks if one.channel.measure in PRESENCE)
+        return [[t for t, value in one.points if value is not None] for one in gauges]
+
+
+@dataclass(slots=True)
+class _LastSample:
+    """The newest sample of a series of Xids. `missed`: scrapes of its GPU since then."""
+
+    value: float
+    t: float
+    missed: int = 0
 
 
 class GpuSignals:
@@ -59,40 +74,42 @@ class GpuSignals:
 
     def __init__(self, node: str, expected: int) -> None:
         self.node = node
-        self._expected = expected
         self.gpus: dict[str, Gpu] = {}
         self.old_xids: list[tuple[GpuLabels, int]] = []
         #: Those of them that have not changed since, by the channel of their gauge.
         self._undated: dict[Channel, int] = {}
-        #: Those that were last there together, and the scrapes in a row with fewer.
-        self._complete: list[Gpu] = []
-        self._short: list[float] = []
-        self._reported: int | None = None
-        #: GPU -> its first scrape.
-        self._first_t: dict[Gpu, float] = {}
+        self._last_xids: dict[Channel, _LastSample] = {}
+        self._presence = GpuPresence(expected)
 
     @property
     def is_unsettled(self) -> bool:
         """Whether GPUs are absent, but not yet for long enough to be reported."""
-        return bool(self._short) and self._reported is None
+        return self._presence.is_unsettled
 
     def undated_xids(self) -> set[int]:
         """Return the codes of `old_xids` that are still shown."""
         return set(self._undated.values())
 
-    def read(self, boots: list[float], *, with_gauges: bool) -> Iterator[Reading]:
-        """Yield the signals of the present piece. `boots`: when the node's boots were seen."""
+    def read(self, boots: list[float], *, with_gauges: bool, is_partial: bool) -> Iterator[Reading]:
+        """Yield the signals of the present piece.
+
+        Args:
+            boots: when the node's boots were seen.
+            with_gauges, is_partial: see `NodeSignals.read`.
+        """
         gpus = list(self.gpus.values())
         scrapes = sorted({t for gpu in gpus for one in gpu.tracks for t, _ in one.points})
         for gpu in gpus:
-            times = gpu.times()
-            times = scrapes if times is None else times
-            if times:
-                self._first_t.setdefault(gpu, times[0])
+            times = max(gpu.gauge_times(), key=len, default=scrapes)
+            # A GPU that falls off the bus has no gauges in the scrape of its Xid.
+            first = (times or (scrapes if gpu.first_scrapes else []))[:2]
+            gpu.first_scrapes = (*gpu.first_scrapes, *first)[:2]
+            if not is_partial:
+                gpu.first_complete_scrapes = (*gpu.first_complete_scrapes, *first)[:2]
             # An Xid comes before the counters of its scrape, as it does from the kernel.
             for track in sorted(gpu.tracks, key=lambda one: one.channel.form is not Form.XID):
                 if track.channel.form is Form.XID:
-                    yield from self._xids(gpu, track, times, boots)
+                    yield from self._xids(gpu, track, [] if is_partial else times, boots)
                 elif track.channel.measure in _FLAGS:
                     yield from self._flag(gpu, track)
                 elif track.channel.form is Form.GPU_COUNTER:
@@ -100,12 +117,11 @@ class GpuSignals:
             if with_gauges:
                 yield from self._states(gpu)
             yield from self._width(gpu, gpus)
-        yield from self._count(gpus)
+        yield from self._count(gpus, is_partial)
 
     def _signal(
-        self, gpu: Gpu, t: float, kind: str, data: SignalData, value: int | None = None
+        self, names: GpuLabels, t: float, kind: str, data: SignalData, value: int | None = None
     ) -> Signal:
-        names = gpu.labels
         return Signal(
             t=t,
             kind=kind,
@@ -124,7 +140,11 @@ class GpuSignals:
         """Yield an event for each new last code, and for each growth of a code's count.
 
         The gauge keeps its code for ever. Neither has a series until the exporter has seen an Xid,
-        so a scrape of the GPU without one counts as 0.
+        so scrapes of the GPU without one count as 0. An event that rests on that alone may be an
+        old one whose series was hidden, and says so.
+
+        Args:
+            times: the GPU's scrapes in answers that were not partial.
         """
         is_gauge = track.channel.measure == "xid_last"
         if not is_gauge and not track.channel.part.isdecimal():
@@ -132,8 +152,16 @@ class GpuSignals:
         values = dict(track.points)
         for t in sorted({*times, *values}):
             value = values.get(t) or 0.0
+            last = self._last_xids.get(track.channel)
+            if t in values:
+                self._last_xids[track.channel] = _LastSample(value, t)
+            elif last is None or t <= last.t:
+                continue
+            elif last.missed == 0:
+                last.missed = 1  # its sample of this scrape may have another time
+                continue
             before = track.value
-            if before is None and t > self._first_t.get(gpu, math.inf):
+            if before is None and _is_after(gpu.first_scrapes, t):
                 before = 0.0
             is_back = track.is_back(t, value, last_before(boots, t))
             if before is None and value and is_gauge:
@@ -145,7 +173,16 @@ class GpuSignals:
                 continue
             if is_gauge or value > before:
                 code = int(value if is_gauge else track.channel.part)
-                yield Reading(self._signal(gpu, t, "xid", {}, code), track.quote(value, before))
+                if track.text.startswith(XIDS_IN_WINDOW):
+                    is_new = True
+                elif last is None:
+                    is_new = _is_after(gpu.first_complete_scrapes, t)
+                else:
+                    is_new = value != last.value or last_before(boots, t) > last.t
+                data: SignalData = {} if is_new else {"may_be_old": True}
+                yield Reading(
+                    self._signal(gpu.labels, t, "xid", data, code), track.quote(value, before)
+                )
 
     def _flag(self, gpu: Gpu, track: Track) -> Iterator[Reading]:
         kind, name, _ = GPU_COUNTERS[track.channel.measure]
@@ -153,7 +190,7 @@ class GpuSignals:
             if value is not None and value != track.value:
                 text = track.quote(value, track.value)
                 track.value = value
-                signal = self._signal(gpu, t, kind, {name: int(value)})
+                signal = self._signal(gpu.labels, t, kind, {name: int(value)})
                 yield Reading(signal, text, track.channel, lasts=value > 0)
 
     def _counter(self, gpu: Gpu, track: Track, boots: list[float]) -> Iterator[Reading]:
@@ -166,7 +203,7 @@ class GpuSignals:
             data: SignalData = {**more, **place, name: int(track.total)}
             if grown and waits.get(t) is not None:
                 data["pending"] = waits[t]  # a collector reads both at once
-            yield Reading(self._signal(gpu, t, kind, data), text, channel, is_count=True)
+            yield Reading(self._signal(gpu.labels, t, kind, data), text, channel, is_count=True)
 
     def _states(self, gpu: Gpu) -> Iterator[Reading]:
         gauges = [one for one in gpu.tracks if one.channel.form is Form.GPU_GAUGE]
@@ -193,7 +230,7 @@ class GpuSignals:
                 thermal.t = t
             data["throttle"] = reasons
             text = ", ".join(f"{text} {values[name]:g}" for name, text in quoted if name in values)
-            yield Reading(self._signal(gpu, t, "gpu_state", data), text, (gpu, "state"))
+            yield Reading(self._signal(gpu.labels, t, "gpu_state", data), text, (gpu, "state"))
 
     def _width(self, gpu: Gpu, gpus: list[Gpu]) -> Iterator[Reading]:
         """Yield the GPU's PCIe lanes, beside those that it could have or that its peers have."""
@@ -208,45 +245,37 @@ class GpuSignals:
                 text = track.quote(value, track.value)
                 track.value = value
                 data = {"width": int(value), "width_max": int(gpu.widest)}
-                signal = self._signal(gpu, t, "pcie", data)
+                signal = self._signal(gpu.labels, t, "pcie", data)
                 yield Reading(signal, text, track.channel, lasts=value < gpu.widest)
 
-    def _count(self, gpus: list[Gpu]) -> Iterator[Reading]:
+    def _count(self, gpus: list[Gpu], is_partial: bool) -> Iterator[Reading]:
         """Yield the number of GPUs when it falls below what the node has, and when it is back.
 
         Only scrapes with some GPU count: a silent exporter says nothing about them.
         """
-        scrapes: dict[float, list[Gpu]] = {}
+        scrapes: dict[float, list[GpuLabels]] = {}
         for gpu in gpus:
-            for t in gpu.times() or ():
-                scrapes.setdefault(t, []).append(gpu)
+            for t in {t for times in gpu.gauge_times() for t in times}:
+                scrapes.setdefault(t, []).append(gpu.labels)
         for t in sorted(scrapes):
-            there = scrapes[t]
-            expected = max(len(self._complete), self._expected)
-            text = f"the exporter has series of {len(there)} of {expected} GPUs"
-            count = Signal(
-                t=t,
-                kind="gpu_count",
-                value=len(there),
-                node=self.node,
-                data={"expected": expected},
-                source=SOURCE,
-            )
-            if len(there) >= expected:
-                self._complete = there
-                self._short = []
-                if self._reported is not None:
-                    self._reported = None
-                    yield Reading(count, text, (self, "count"))
+            if (count := self._presence.add(t, scrapes[t], is_partial=is_partial)) is None:
                 continue
-            self._short = [*self._short[: MISSING_SCRAPES - 1], t]
-            is_sure = len(self._short) >= MISSING_SCRAPES and t - self._short[0] >= MISSING_SECONDS
-            if is_sure and (self._reported is None or len(there) < self._reported):
-                self._reported = len(there)
-                if lost := [gpu for gpu in self._complete if gpu not in there]:
-                    data = count.data | {"lost": [str(gpu.labels.uuid) for gpu in lost]}
-                    count = self._signal(lost[0], t, "gpu_count", data, len(there))
-                yield Reading(count, text, (self, "count"), lasts=True)
+            present, expected, lost = count
+            data: SignalData = {"expected": expected}
+            if lost:
+                data["lost"] = [str(gpu.uuid) for gpu in lost]
+                signal = self._signal(lost[0], t, "gpu_count", data, present)
+            else:
+                signal = Signal(
+                    t=t, kind="gpu_count", value=present, node=self.node, data=data, source=SOURCE
+                )
+            text = f"the exporter has series of {present} of {expected} GPUs"
+            yield Reading(signal, text, (self, "count"), lasts=present < expected)
+
+
+def _is_after(first_scrapes: tuple[float, ...], t: float) -> bool:
+    """Return whether a whole scrape of a GPU lies before a time."""
+    return len(first_scrapes) == 2 and t >= first_scrapes[1]
 
 
 def _largest(track: Track | None) -> float:

@@ -85,11 +85,14 @@ class NodeSignals:
         """Return the codes of `old_xids` that are still shown."""
         return {code for exporter in self._exporters.values() for code in exporter.undated_xids()}
 
-    def read(self, piece: Iterable[Series], *, with_gauges: bool = True) -> list[Reading]:
+    def read(
+        self, piece: Iterable[Series], *, with_gauges: bool = True, is_partial: bool = False
+    ) -> list[Reading]:
         """Return the signals of the next piece, in order of time.
 
         Args:
             with_gauges: also those of the GPUs' temperatures, clocks and loads.
+            is_partial: the store may have left out series, so their absence proves nothing.
         """
         self._load(piece)
         by_form: dict[Form, list[Track]] = {form: [] for form in Form}
@@ -97,7 +100,7 @@ class NodeSignals:
             by_form[track.channel.form].append(track)
         found = [one for track in by_form[Form.BOOT] for one in self._booted(track)]
         for exporter in self._exporters.values():
-            found += exporter.read(self._boots, with_gauges=with_gauges)
+            found += exporter.read(self._boots, with_gauges=with_gauges, is_partial=is_partial)
         # States before counters: the rules then know that both report the same drop of a link.
         for device, tracks in _by_device(by_form[Form.PORT_STATE]).items():
             found += self._links(device, tracks)

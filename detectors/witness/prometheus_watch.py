@@ -247,7 +247,9 @@ class PrometheusWatch:
             self._store, metrics, self._names, node.targets, wall - seconds, wall
         )
         now = self._clock.monotonic()
-        for reading in _newest(node.signals.read(series)):
+        # An earlier answer of this reading may have left out a metric's name or a target.
+        is_partial = bool(self._store.warnings)
+        for reading in _newest(node.signals.read(series, is_partial=is_partial)):
             if reading.lasts:
                 node.lasting[reading.level] = reading.signal
             else:

@@ -8,10 +8,12 @@ it is a state of the exporter, not an event.
 from dataclasses import dataclass
 from typing import Final
 
+#: Counts the Xids of the last minutes only, so it never shows an old one.
+XIDS_IN_WINDOW: Final = "DCGM_EXP_XID_ERRORS_COUNT"
 #: dcgm-exporter's name -> measure.
 _DCGM: Final[dict[str, str]] = {
     "DCGM_FI_DEV_XID_ERRORS": "xid_last",
-    "DCGM_EXP_XID_ERRORS_COUNT": "xid_count",
+    XIDS_IN_WINDOW: "xid_count",
     "DCGM_EXP_XID_ERRORS_TOTAL": "xid_count",
     "DCGM_FI_DEV_ECC_SBE_VOL_TOTAL": "ecc_corrected",
     "DCGM_FI_DEV_ECC_DBE_VOL_TOTAL": "ecc_uncorrected",

@@ -188,7 +188,7 @@ class NodeHistory:
             one
             for one in self._incidents
             if one.booted_t is None
-            and one.repair in _NEED_A_BOOT
+            and (one.repair in _NEED_A_BOOT or one.fault == "gpu.missing")
             and one.height > RESPONSES.index("watch")
             and t - one.t <= REPAIR_SECONDS
         ]

@@ -52,6 +52,7 @@ def read_files(sources: Sequence[Source], context: Context, fleet: Iterable[Node
     name = sources[0].name if len(sources) == 1 else f"{len(sources)} files"
     history = History(name, 0.0, 0.0)
     everything = [series for source in sources for series in _series(source, history)]
+    is_partial = bool(history.unread)
     names = NodeNames(fleet)
     known = []
     unknown: Counter[str] = Counter()
@@ -83,7 +84,7 @@ def read_files(sources: Sequence[Source], context: Context, fleet: Iterable[Node
     for node, own in sorted(by_node.items()):
         signals = NodeSignals(node)
         found = NodeHistory(node, context, codes)
-        found.add(signals.read(own))
+        found.add(signals.read(own, is_partial=is_partial))
         history.add_node(signals, found.finish())
         times = {history.start, history.end, *(t for series in own for t, _ in series.values)}
         spans = pairwise(sorted(times))
@@ -101,7 +102,7 @@ def _series(source: Source, history: History) -> Iterator[Series]:
     if answer.status != "success" or answer.data is None:
         raise InputError(f"holds a failed query: {one_line(answer.error)}", file=source.name)
     source.is_understood = True
-    for warning in answer.warnings or ():
+    for warning in answer.omissions():
         history.unread.append(f"what {source.name} lacks; it warns: {one_line(warning)}")
     for series in answer.data.result or ():
         series.values = sorted(series.values if series.value is None else [series.value])

@@ -138,15 +138,19 @@ class StoreHistory:
                 if isinstance(answer, str):
                     unread.append(unread_text(node, minutes, 60, answer))
                 else:
-                    found.add(signals.read(answer, with_gauges=has_gauges))
+                    series, is_partial = answer
+                    found.add(signals.read(series, with_gauges=has_gauges, is_partial=is_partial))
         return signals, found.finish(), unread
 
     async def _ask_minutes(
         self, metrics: list[Metric], marks: Marks, minutes: range
-    ) -> list[Series]:
+    ) -> tuple[list[Series], bool]:
+        """Return the samples of some minutes, and whether series may be missing from them."""
         start = max((minutes[0] - 1) * 60, self._history.start)
         end = min(minutes[-1] * 60, self._history.end)
-        return await read_samples(self._store, metrics, self._names, marks.targets, start, end)
+        before = self._store.partial_answers
+        series = await read_samples(self._store, metrics, self._names, marks.targets, start, end)
+        return series, self._store.partial_answers > before
 
     def _minutes(self, hours: range) -> range:
         """Return the minutes to read for some hours. Minute n ends at the Unix time n * 60."""

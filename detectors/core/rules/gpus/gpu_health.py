@@ -18,6 +18,7 @@ from outrider.catalogue.faults import FAULTS
 from outrider.config.detection import ReadingLimits
 from outrider.incidents import Evidence, confirmation
 from outrider.signals import (
+    STORE,
     EccPayload,
     GpuCountPayload,
     GpuPayload,
@@ -62,6 +63,7 @@ BUSY: Final = 50.0
 #: Words in the reasons for a low clock that mean heat, or lack of power.
 _HEAT: Final = ("thermal", "hw_slowdown", "power_brake")
 _SLOWS_THE_JOB: Final = "throttled_and_slow"
+_NO_SERIES: Final = "no_series"
 
 
 @dataclass(slots=True)
@@ -423,12 +425,16 @@ class GpuHealthRule(Rule):
             )
             return
         self._missing[str(node)] = seen = self._missing.get(str(node), 0) + 1
-        text = f"{signal.value:.0f} of {expected:.0f} GPUs are there"
+        count = f"{signal.value:.0f} of {expected:.0f} GPUs"
         gpu = self.gpus.find(signal, payload)
         subject = Subject(node=node)
         key = subject
         if gpu is not None:
             subject, key = self.cluster.gpu_subject(gpu), gpu.key()
+        if signal.source == STORE:
+            self._missing_series(subject, key, f"only {count} have series in Prometheus", now)
+            return
+        text = f"{count} are there"
         piece = confirmation(now, "gpu_count", subject, text)
         self.suspicions.suspect(
             "gpu.missing",
@@ -441,6 +447,24 @@ class GpuHealthRule(Rule):
             decisive=True,
             response=self.thresholds.lost_gpu_response if payload.lost else None,
             sure=seen >= 2 or not self.cluster.jobs_on(str(node)),
+            lasts=LASTS_SECONDS,
+        )
+
+    def _missing_series(self, subject: Subject, key: Subject, text: str, now: float) -> None:
+        """Page for GPUs without series. Only a second source can take their node out."""
+        known = self.suspicions.find("gpu.missing", key)
+        if known is not None and known.verdict == "faulty" and known.reason_code != _NO_SERIES:
+            return  # another source has reported it, with its own response
+        self.suspicions.suspect(
+            "gpu.missing",
+            subject,
+            key_subject=key,
+            now=now,
+            evidence=(confirmation(now, "gpu_count", subject, text),),
+            reason=f"{text}: check whether the node has lost a GPU, or the store its series",
+            reason_code=_NO_SERIES,
+            response="page",
+            repair="investigate",
             lasts=LASTS_SECONDS,
         )
 

@@ -325,6 +325,9 @@ class GpuXidRule(Rule):
     def _read(self, signal: Signal, payload: XidPayload, now: float) -> None:
         signal, payload = parsed(signal, payload)
         reading = read_code(signal, self.codes)
+        if payload.may_be_old and reading.response in ("drain", "restart"):
+            note = "it may be an old one, because its series was missing from Prometheus before"
+            reading = replace(reading, response="page", decisive=False, note=note)
         gpu = self._device(signal, payload)
         if gpu is None:
             self.cluster.count("code of an unknown card")
