@@ -134,23 +134,22 @@ class StoreHistory:
             metrics = self._survey.metrics if has_gauges else without_gauges(self._survey.metrics)
             ask = partial(self._ask_minutes, metrics, marks)
             pieces = Pieces(self._store, SAMPLES_MINUTES_MAX, SAMPLES_MINUTES_MAX)
+            partial_answers = self._store.partial_answers
             async for minutes, answer in pieces.read(ask, self._minutes(hours)):
+                is_partial = self._store.partial_answers > partial_answers
+                partial_answers = self._store.partial_answers
                 if isinstance(answer, str):
                     unread.append(unread_text(node, minutes, 60, answer))
                 else:
-                    series, is_partial = answer
-                    found.add(signals.read(series, with_gauges=has_gauges, is_partial=is_partial))
+                    found.add(signals.read(answer, with_gauges=has_gauges, is_partial=is_partial))
         return signals, found.finish(), unread
 
     async def _ask_minutes(
         self, metrics: list[Metric], marks: Marks, minutes: range
-    ) -> tuple[list[Series], bool]:
-        """Return the samples of some minutes, and whether series may be missing from them."""
+    ) -> list[Series]:
         start = max((minutes[0] - 1) * 60, self._history.start)
         end = min(minutes[-1] * 60, self._history.end)
-        before = self._store.partial_answers
-        series = await read_samples(self._store, metrics, self._names, marks.targets, start, end)
-        return series, self._store.partial_answers > before
+        return await read_samples(self._store, metrics, self._names, marks.targets, start, end)
 
     def _minutes(self, hours: range) -> range:
         """Return the minutes to read for some hours. Minute n ends at the Unix time n * 60."""
