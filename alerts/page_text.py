@@ -6,7 +6,6 @@ evidence, what was done, and what to do next.
 
 import fnmatch
 import re
-import shlex
 from dataclasses import dataclass, field
 from typing import Final
 from urllib.parse import quote
@@ -16,6 +15,7 @@ from detectors.ledger.views import DeliveryView, IncidentView
 from outrider.catalogue import FAULTS
 from outrider.config.alerts import AlertsConfig
 from outrider.incidents import NEEDS_APPROVAL
+from outrider.shell_commands import COMMAND_IN_TEXT, outrider_command
 from outrider.signals import Subject
 from outrider.standstill_text import full_text, headline, idle_gpus, restart_advice
 
@@ -28,10 +28,9 @@ ENDED: Final = ("resolved", "refuted")
 NEXT_STEPS: Final[dict[str, str]] = {
     "none": "nothing to do.",
     "reset_gpu": "reset the GPU (or reboot the node), run the node's health check, then"
-    " `outrider release {node}`.",
-    "reboot_node": "reboot {node}, run its health check, then `outrider release {node}`.",
-    "replace_part": "replace the faulty part of {node}, run its health check, then"
-    " `outrider release {node}`.",
+    " `{release}`.",
+    "reboot_node": "reboot {node}, run its health check, then `{release}`.",
+    "replace_part": "replace the faulty part of {node}, run its health check, then `{release}`.",
     "check_link": "check cable, transceiver and port of {subject} and watch the error counters;"
     " then release quarantined nodes with `outrider release NODE`.",
     "fix_app": "ask the owner of {job} to look at the program's error.",
@@ -104,18 +103,27 @@ def incident_page(
         _actions(incident),
         _one_line(_next_steps(incident, names)),
         _warnings(incident),
-        "" if settings.runbook_link else f"Runbook: `outrider explain {fault}`",
+        "" if settings.runbook_link else f"Runbook: `{outrider_command('explain', fault)}`",
     ]
     known = {"site": site, "incident": incident.incident, "fault": fault, **names}
     return Page(
         title=redactor.text(_one_line(" ".join([*map(headline, stands), title]))),
         severity=_severity(incident),
         over=over,
-        body=redactor.text("\n".join(part for part in parts if part)),
+        body=_redacted("\n".join(part for part in parts if part), redactor),
         labels=alert_labels(incident, site, settings),
         links=page_links(settings, known),
         owner=job_owner(names["job"], settings),
     )
+
+
+def _redacted(text: str, redactor: Redactor) -> str:
+    """Return text without secrets. A command with one is left out: it might lose a quote."""
+
+    def whole_or_none(command: re.Match[str]) -> str:
+        return command[0] if redactor.text(command[0]) == command[0] else "[redacted command]"
+
+    return redactor.text(COMMAND_IN_TEXT.sub(whole_or_none, text))
 
 
 def alert_labels(incident: IncidentView, site: str, settings: AlertsConfig) -> dict[str, str]:
@@ -274,13 +282,14 @@ def _outcome(deliveries: list[DeliveryView]) -> str:
     for row in deliveries:
         if row.state == "dead":
             error = f": {row.error}" if row.error else ""
-            return f"failed{error} (retry: `outrider outbox retry {row.id}`)"
+            return f"failed{error} (retry: `{outrider_command('outbox retry', row.id)}`)"
     return "done" if all(row.state == "done" for row in deliveries) else "in progress"
 
 
 def _next_steps(incident: IncidentView, names: dict[str, str]) -> str:
     step = NEXT_STEPS.get(incident.repair, NEXT_STEPS["investigate"]).format(
-        node=shlex.quote(names["node"]) if names["node"] else "the node",
+        node=names["node"] or "the node",
+        release=outrider_command("release", names["node"] or "NODE"),
         job=names["job"] or "the job",
         subject=subject_text(incident.subject),
     )
@@ -288,7 +297,7 @@ def _next_steps(incident: IncidentView, names: dict[str, str]) -> str:
         (line.refused or "").startswith(NEEDS_APPROVAL) for line in incident.history
     )
     if needs_approval:
-        approve = f"`outrider approve {incident.incident}`"
+        approve = f"`{outrider_command('approve', incident.incident)}`"
         return f"Next: approve the actions above with {approve}. After that, {step}"
     return f"Next: {step}"
 

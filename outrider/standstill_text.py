@@ -3,6 +3,7 @@
 from datetime import UTC, datetime
 
 from outrider.incidents import NEEDS_APPROVAL, OBSERVED, Standstill
+from outrider.shell_commands import outrider_command
 
 
 def refusal_kind(refused: str) -> str:
@@ -12,18 +13,19 @@ def refusal_kind(refused: str) -> str:
 
 def restart_advice(job: str, incident: str, refused: str = "") -> str:
     """Return the command that brings a job back whose restart was refused so."""
-    restart = f"`outrider restart {job}`"
+    restart = f"`{outrider_command('restart', job)}`"
     if refused.startswith(OBSERVED):
         return "restart it with its scheduler; Outrider restarts jobs in the modes advise and act"
     if refused.startswith(NEEDS_APPROVAL):
-        return f"`outrider approve {incident[:8]}`"
+        return f"`{outrider_command('approve', incident[:8])}`"
     if refused.startswith("paused"):
         return f"`outrider resume`, and {restart} if no restart follows"
     if refused.startswith("maintenance of "):
-        names = refused.removeprefix("maintenance of ").split(", ")
-        if job in names:
-            return f"`outrider maintenance --off --job {job}`, and {restart} if no restart follows"
-        return f"`outrider maintenance --off {names[0]}`, or {restart}"
+        names = refused.removeprefix("maintenance of ")
+        if f", {job}, " in f", {names}, ":
+            end = outrider_command("maintenance --off --job", job)
+            return f"`{end}`, and {restart} if no restart follows"
+        return f"`{outrider_command('maintenance --off', names.split(', ')[0])}`, or {restart}"
     return restart
 
 

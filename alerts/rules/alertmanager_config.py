@@ -237,16 +237,31 @@ def _pattern(job: str) -> str:
     return ".*".join(re.escape(part) for part in job.split("*"))
 
 
-#: Alertmanager's default text for Slack is empty, and its title a list of labels.
-_TITLE: Final = (
-    '{{ if eq .Status "resolved" }}Over: {{ end }}{{ (index .Alerts 0).Annotations.summary }}'
-    "{{ if gt (len .Alerts) 1 }} ({{ len .Alerts }} alerts){{ end }}"
-)
-_TEXT: Final = (
-    "{{ range $at, $alert := .Alerts }}{{ if lt $at 5 }}{{ with $alert.Annotations }}"
-    "{{ if $at }}{{ .summary | reReplaceAll `<` `&lt;` }}\n"
-    "{{ else }}{{ .description | reReplaceAll `<` `&lt;` }}\n"
-    "{{ with .incident_url }}<{{ . }}|Incident> {{ end }}"
+#: Slack reads `<` as the start of a mention or a link, and decodes entities.
+_FOR_SLACK: Final = " | reReplaceAll `&` `&amp;` | reReplaceAll `<` `&lt;`"
+
+
+def _annotation(name: str, escape: str) -> str:
+    """Return the template of an annotation with users' text. `escape`: the filters it needs."""
+    return f"{{{{ {name}{escape} }}}}"
+
+
+def _title(escape: str = "") -> str:
+    """Return the template of a title: Alertmanager's default is a list of labels."""
+    return (
+        '{{ if eq .Status "resolved" }}Over: {{ end }}'
+        + _annotation("(index .Alerts 0).Annotations.summary", escape)
+        + "{{ if gt (len .Alerts) 1 }} ({{ len .Alerts }} alerts){{ end }}"
+    )
+
+
+#: Alertmanager's default text for Slack is empty.
+_SLACK_TEXT: Final = (
+    "{{ range $at, $alert := .Alerts }}{{ if lt $at 5 }}{{ with $alert.Annotations }}{{ if $at }}"
+    + _annotation(".summary", _FOR_SLACK)
+    + "\n{{ else }}"
+    + _annotation(".description", _FOR_SLACK)
+    + "\n{{ with .incident_url }}<{{ . }}|Incident> {{ end }}"
     "{{ with .runbook_url }}<{{ . }}|Runbook>{{ end }}\n{{ end }}{{ end }}{{ end }}{{ end }}"
 )
 
@@ -257,10 +272,13 @@ def _receiver(one: Receiver) -> JsonObject:
         made["webhook_configs"] = [{"url": one.webhook_url, "send_resolved": True}]
     if one.pagerduty_key_file:
         key = {"routing_key_file": one.pagerduty_key_file, "send_resolved": True}
-        made["pagerduty_configs"] = [key | {"description": _TITLE}]
+        made["pagerduty_configs"] = [key | {"description": _title()}]
     if one.slack_url_file:
         slack = {"api_url_file": one.slack_url_file, "channel": one.channel, "send_resolved": True}
-        made["slack_configs"] = [slack | {"title": _TITLE, "fallback": _TITLE, "text": _TEXT}]
+        title = _title(_FOR_SLACK)
+        # By default the text is in `mrkdwn_in` too, where `*`, `_` and backticks are markup.
+        texts = {"title": title, "fallback": title, "text": _SLACK_TEXT, "mrkdwn_in": ["pretext"]}
+        made["slack_configs"] = [slack | texts]
     if one.email:
         made["email_configs"] = [{"to": one.email, "send_resolved": True}]
     return made

@@ -18,6 +18,7 @@ from outrider.catalogue import FAULTS, FaultClass
 from outrider.config.alerts import AlertsConfig
 from outrider.config.site import SiteSection
 from outrider.protocol.wire import JsonObject
+from outrider.shell_commands import outrider_command
 from outrider.system.tls import (
     EXPIRY_CRITICAL_SECONDS,
     EXPIRY_CRITICAL_SHARE,
@@ -89,7 +90,7 @@ def runbook_url(fault: str, settings: AlertsConfig) -> str:
 
 def _runbook(fault: str, settings: AlertsConfig) -> dict[str, str]:
     url = runbook_url(fault, settings)
-    return {"runbook_url": url} if url else {"runbook": f"outrider explain {fault}"}
+    return {"runbook_url": url} if url else {"runbook": outrider_command("explain", fault)}
 
 
 def fault_rule(entry: FaultClass, site: str, settings: AlertsConfig) -> JsonObject:

@@ -12,7 +12,8 @@ from alerts.page_text import Page, incident_page
 from alerts.redact import Redactor
 from alerts.secret_files import read_lines
 from alerts.sender import Attempt, Surroundings, no_answer
-from alerts.targets.notify_services import fitted_body, is_robot, post_to_robot, prepare
+from alerts.targets.chat_text import chat_format
+from alerts.targets.notify_services import fitted_text, is_robot, post_to_robot, prepare
 from detectors.ledger.protocol import Ledger, OutboxRow
 from outrider.config.alerts import AlertsConfig
 from outrider.config.targets import NotifyTarget
@@ -29,7 +30,9 @@ class Notifier(Protocol):
 
     def add(self, servers: str) -> bool: ...
 
-    async def async_notify(self, *, body: str, title: str, notify_type: str) -> bool | None: ...
+    async def async_notify(
+        self, *, body: str, title: str, notify_type: str, body_format: str
+    ) -> bool | None: ...
 
 
 class NotifySender:
@@ -115,12 +118,15 @@ class NotifySender:
         notifier = self._make()
         notifier.add(address)
         service = next(iter(notifier), None) if isinstance(notifier, Iterable) else None
-        body = fitted_body(page, service)
+        form = chat_format(service)
+        title, body = fitted_text(page, service, form)
         if is_robot(service):
-            return await post_to_robot(service, f"{page.title}\n{body}")
+            return await post_to_robot(service, f"{title}\n{body}")
         prepare(service, page)
         kind = "success" if page.over else NOTIFY_TYPES.get(page.severity, "warning")
-        sent = await notifier.async_notify(body=body, title=page.title, notify_type=kind)
+        sent = await notifier.async_notify(
+            body=body, title=title, notify_type=kind, body_format=form.declared
+        )
         return "" if sent else "did not accept the notification"
 
 

@@ -6,6 +6,7 @@ status.
 """
 
 import hashlib
+from bisect import bisect_right
 from typing import Any, Final
 from urllib.parse import unquote
 
@@ -14,6 +15,7 @@ import msgspec
 
 from alerts.page_text import Page
 from alerts.sender import read_text
+from alerts.targets.chat_text import ChatFormat, escape, escape_link
 from outrider.protocol.wire import UNREADABLE
 
 _PAGERDUTY: Final = "NotifyPagerDuty"
@@ -21,6 +23,8 @@ _DINGTALK: Final = "NotifyDingTalk"
 _WECOM: Final = "NotifyWeComBot"
 _SUMMARY_BYTES_MAX: Final = 1024
 _CUT: Final = ".."
+#: Room for what apprise puts around a title that it makes the first line.
+_TITLE_MARKUP_BYTES: Final = 16
 
 
 class _RobotAnswer(msgspec.Struct):
@@ -28,8 +32,8 @@ class _RobotAnswer(msgspec.Struct):
     errmsg: str = ""
 
 
-def fitted_body(page: Page, service: Any) -> str:
-    """Return the text below the title, cut so that title and links fit the service's limit.
+def fitted_text(page: Page, service: Any, form: ChatFormat) -> tuple[str, str]:
+    """Return title and body, escaped, and cut so that title and links fit the service's limit.
 
     Args:
         service: apprise's object for an address; None: no limit is known.
@@ -38,12 +42,23 @@ def fitted_body(page: Page, service: Any) -> str:
     limit = int(getattr(service, "body_maxlen", 0))
     if type(service).__name__ == _PAGERDUTY:
         limit = _SUMMARY_BYTES_MAX
-    # Some count characters and some bytes, and some the title too.
-    room = limit - len(f"{page.title}\r\n{links}".encode())
-    body = page.body.encode()
-    if not limit or len(body) <= room:
-        return page.body + links
-    return body[: max(0, room - len(_CUT))].decode(errors="ignore") + _CUT + links
+    title = escape(page.title, form.title)
+
+    def body(length: int) -> str:
+        shown = page.body if length == len(page.body) else page.body[:length] + _CUT
+        return escape(shown, form.body) + escape_link(links, form.body)
+
+    def size(length: int) -> int:
+        # Some count characters and some bytes, and some the title too.
+        text = f"{title}\r\n{body(length)}"
+        converted = service.dialect_convert(text, form.declared)
+        return max(len(text.encode()), len(converted.encode()))
+
+    room = limit - _TITLE_MARKUP_BYTES
+    length = len(page.body)
+    if limit and size(length) > room:
+        length = max(0, bisect_right(range(length), room, key=size) - 1)
+    return title, body(length)
 
 
 def prepare(service: Any, page: Page) -> None:

@@ -19,6 +19,7 @@ from alerts.webhook_schema import Data, read_message
 from detectors.ledger.protocol import Control, Ledger, Origin, OutboxRow, encode_body
 from detectors.witness.operator_input import put_command
 from outrider.config.targets import NodeRepairTarget
+from outrider.shell_commands import outrider_command
 from outrider.system.site_commands import fill, run_command, unsafe_value
 
 #: Kind of the ledger's entry that says that a repair has begun, and how long it is kept, seconds.
@@ -90,7 +91,8 @@ class RepairSender:
             if result.failure:
                 raise _failed(f"{order.repair} of {node}: {result.failure}")
         if not self._target.check:
-            return f"{order.repair} of {node} is done: check it, then `outrider release {node}`"
+            release = outrider_command("release", node)
+            return f"{order.repair} of {node} is done: check it, then `{release}`"
         await self._check(order)
         done = f"{order.repair} of {node} is done, and it passed its check"
         if await self._wait_until_idle(row, node):

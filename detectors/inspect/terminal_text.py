@@ -1,7 +1,6 @@
 """The text that `outrider inspect` prints: what broke, where and how certain, why, what to do."""
 
 import re
-import shlex
 from typing import Final
 
 import click
@@ -10,6 +9,7 @@ from detectors.inspect.findings import Finding
 from detectors.inspect.program_xids import is_open_gpu_error
 from outrider.catalogue import FAULTS
 from outrider.explain.entries import REPAIRS
+from outrider.shell_commands import fill_in, outrider_command
 from outrider.signals import Subject
 from outrider.user_text import on_one_line
 
@@ -86,7 +86,9 @@ def _print_finding(one: Finding) -> None:
     _print_next_steps(one, done=action)
     of_class = f"{one.fault}, " if one.data.message else ""
     facts = f"{of_class}response {one.response}, culprit {one.culprit}"
-    _print_field("more", f"outrider explain {one.data.message or one.fault}   ({facts})")
+    _print_field(
+        "more", f"{outrider_command('explain', one.data.message or one.fault)}   ({facts})"
+    )
     click.echo()
 
 
@@ -158,22 +160,14 @@ def _print_next_steps(one: Finding, done: str = "") -> None:
 
 def _with_names(step: str, subject: Subject) -> str:
     """Replace NODE, GPU, PCI, NIC, MOUNT and JOB in a command by the names that are known."""
-    known = {key.upper(): _quoted(str(name)) for key, name in subject.names().items()}
+    known = subject.names()
     # The driver's tools take a bus address for a GPU as well, but not that of an NVSwitch.
     if subject.pci is not None and subject.switch is None:
-        known.setdefault("GPU", f"{subject.pci}.0")
+        known.setdefault("gpu", f"{subject.pci}.0")
     folder = _NIC_FOLDERS.get(step.partition(" ")[0])
     if folder and _BUS_ADDRESS.fullmatch(subject.nic or ""):
-        known["NIC"] = f"$(ls /sys/bus/pci/devices/{subject.nic}/{folder})"
-    pattern = r"\b(?:NODE|GPU|PCI|NIC|MOUNT|JOB)\b"
-    return re.sub(pattern, lambda name: known.get(name[0], name[0]), step)
-
-
-def _quoted(name: str) -> str:
-    """Return a name as one word of a shell, on one line."""
-    if on_one_line(name) == name:
-        return shlex.quote(name)
-    return "$'" + on_one_line(name.replace("\\", "\\\\").replace("'", "\\'")) + "'"
+        step = re.sub(r"\bNIC\b", f"$(ls /sys/bus/pci/devices/{subject.nic}/{folder})", step)
+    return fill_in(step, known)
 
 
 def _print_evidence(one: Finding, label: str = "") -> None:

@@ -14,6 +14,7 @@ from detectors.inspect.findings import (
 )
 from outrider.catalogue import RESPONSES
 from outrider.parsers.train_log import parse_line
+from outrider.shell_commands import outrider_command
 from outrider.signals import Subject
 
 _OF_NCCL: Final = "NCCL WARN "
@@ -127,7 +128,8 @@ def _next_steps(lines: list[EvidenceLine], *, of_machine: bool) -> tuple[str, ..
         (match[1].lower(), match[2]) for line in lines if (match := _XID.search(line.text))
     )
     explain = tuple(
-        f"Look the code up: outrider explain {kind} {code}" for kind, code in list(codes)[:2]
+        f"Look the code up: {outrider_command('explain', kind, code)}"
+        for kind, code in list(codes)[:2]
     )
     others = [line for line in lines if _OF_NCCL not in line.text]
     is_cut = bool(others) and all(_TRACEBACK in line.text for line in others)

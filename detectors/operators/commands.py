@@ -24,6 +24,7 @@ from outrider.cli.options import (
 )
 from outrider.config.site import read_config
 from outrider.errors import OutriderError
+from outrider.shell_commands import outrider_command
 
 #: HTTP status: the command is valid but has no effect now.
 CONFLICT = 409
@@ -80,7 +81,8 @@ def up(config: Path | None, demo: bool, mode: str, private: bool) -> int:
     if demo:
         with tempfile.TemporaryDirectory(prefix="outrider-demo-") as folder:
             config_of_demo = services.prepare_demo(Path(folder))
-            click.echo(f"in another terminal: outrider status --config {config_of_demo.path}")
+            show = outrider_command("status", config=config_of_demo.path)
+            click.echo(f"in another terminal: {show}")
             return services.up(config_of_demo, (services.DEMO,), Path(folder) / "services.log")
     if config is None:
         config = Path(DEFAULT_CONFIG)

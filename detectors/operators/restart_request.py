@@ -7,6 +7,7 @@ from typing import Any, Final, Protocol
 from detectors.ledger.views import IncidentView, read_view, read_views
 from detectors.witness.operator_input import RESTART_SECONDS
 from outrider.errors import OutriderError
+from outrider.shell_commands import outrider_command
 
 POLL_SECONDS: Final = 0.5
 #: Longest wait for the outcome of the order, seconds. It follows a snapshot, which may be large.
@@ -45,17 +46,13 @@ def request_restart(
             f"job {job} is not restarted: no leader has ordered it; see `outrider status`"
         )
     name = min(new)
+    show = outrider_command("incidents", name[:8])
     for _ in range(round(OUTCOME_SECONDS / POLL_SECONDS)):
         incident = read_view(IncidentView, client.get(f"/v1/incidents/{name}"))
         if _is_carried_out(incident, job):
-            return (
-                f"the restart of job {job} was accepted;"
-                f" `outrider incidents {name[:8]}` shows how it goes"
-            )
+            return f"the restart of job {job} was accepted; `{show}` shows how it goes"
         sleep(POLL_SECONDS)
-    raise OutriderError(
-        f"the restart of job {job} was not delivered; see `outrider incidents {name[:8]}`"
-    )
+    raise OutriderError(f"the restart of job {job} was not delivered; see `{show}`")
 
 
 def _commanded(client: WitnessClient, job: str) -> set[str]:

@@ -23,6 +23,7 @@ from outrider.cli.terminal import Terminal
 from outrider.explain.entries import REPAIRS
 from outrider.incidents import ResultDetail
 from outrider.parsers.hostlist import compress
+from outrider.shell_commands import outrider_command
 from outrider.standstill_text import full_text
 
 #: Style of each state of an incident.
@@ -75,20 +76,25 @@ def print_status(status: StatusView) -> None:
             text += f", goodput {100 * line.goodput:.1f} %"
         console.print(Text(plain(text)))
         if line.standstill is not UNSET:
-            console.print(Text(f"    {plain(full_text(line.standstill))}", style="bold red"))
+            _print_whole(Text(f"    {plain(full_text(line.standstill))}", style="bold red"))
     if status.maintenance:
         console.print(Text(plain(f"maintenance: {', '.join(status.maintenance)}")))
     by_cause: dict[OutOfService, list[str]] = {}
     for node, cause in status.out_of_service.items():
         by_cause.setdefault(cause, []).append(node)
     for cause, nodes in by_cause.items():
-        console.print(Text(plain(_quarantine_text(nodes, cause)), style="yellow"))
+        _print_whole(Text(plain(_quarantine_text(nodes, cause)), style="yellow"))
     if status.open:
         print_incidents(status.open)
     else:
         console.print("no open incident", style="green")
     for warning in status.warnings:
-        console.print(Text(f"warning: {plain(warning)}", style="yellow"))
+        _print_whole(Text(f"warning: {plain(warning)}", style="yellow"))
+
+
+def _print_whole(line: Text) -> None:
+    """Print a line that may hold a command. Broken in two, its second part would run by itself."""
+    Terminal().print(line, soft_wrap=True)
 
 
 def _training_text(training: Training) -> Text:
@@ -109,8 +115,8 @@ def _training_text(training: Training) -> Text:
 def _quarantine_text(nodes: list[str], cause: OutOfService) -> str:
     """Return why nodes are out of service, and how they come back."""
     name = cause.incident[:8]
-    repair = REPAIRS.get(cause.repair, f"see `outrider incidents {name}`")
-    release = f"`outrider release {nodes[0]}`" + (" and so on" if nodes[1:] else "")
+    repair = REPAIRS.get(cause.repair, f"see `{outrider_command('incidents', name)}`")
+    release = f"`{outrider_command('release', nodes[0])}`" + (" and so on" if nodes[1:] else "")
     why = f"{cause.fault or 'incident'} {name}"
     return f"quarantined: {compress(nodes)} ({why}): {repair}, then {release}"
 
@@ -161,7 +167,7 @@ def _approval(name: str, approval: ApprovalView) -> str:
     else:
         until = "without a time limit"
     actions = ", ".join(approval.actions)
-    return f"waits for approval of {actions}, {until}: outrider approve {name}"
+    return f"waits for approval of {actions}, {until}: {outrider_command('approve', name)}"
 
 
 def _short_time(wall: object) -> str:
@@ -183,7 +189,7 @@ def print_incident(incident: IncidentView) -> None:
     superseded = [line for line in incident.history if line.event == "restored"][:-1]
     for line in incident.history:
         if not any(line is one for one in superseded):
-            console.print(Text(f"  {line.t - start:8.2f} s  {plain(_event_text(line))}"))
+            _print_whole(Text(f"  {line.t - start:8.2f} s  {plain(_event_text(line))}"))
     for name, parts in (("detected in", incident.detection), ("whole outage", _outage(incident))):
         if parts:
             terms = " + ".join(
@@ -198,7 +204,7 @@ def print_incident(incident: IncidentView) -> None:
     votes = ", ".join(f"{name} {vote}" for name, vote in incident.votes.items())
     console.print(Text(f"  votes: {votes or 'none'}"))
     for row in incident.actions:
-        console.print(Text(f"  {plain(_delivery_text(row))}"))
+        _print_whole(Text(f"  {plain(_delivery_text(row))}"))
 
 
 def _outage(incident: IncidentView) -> dict[str, float] | None:

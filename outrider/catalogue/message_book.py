@@ -6,7 +6,6 @@ fits a line counts: a site's new entries, then the files in the order of `_FILES
 """
 
 import re
-import shlex
 from collections.abc import Callable, Mapping
 from functools import cache, lru_cache
 from pathlib import Path
@@ -17,6 +16,7 @@ import msgspec
 from outrider.catalogue.faults import FAULTS, Culprit, Repair, Response
 from outrider.catalogue.message_files import read_tables
 from outrider.errors import InputError
+from outrider.shell_commands import argument
 from outrider.signals import Subject
 
 #: `job`: what ranks and launchers print. `kernel`: the kernel's own lines. `service`: what a
@@ -174,7 +174,7 @@ class Message(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=T
 
         def name(place: re.Match[str]) -> str:
             if place[1] in names:
-                return shlex.quote(str(names[place[1]]))
+                return argument(names[place[1]], place[1].upper())
             before = place.string[: place.start()]
             is_in_sentence = place[1] == "node" and before.endswith(_PREPOSITIONS)
             return "the node" if is_in_sentence else place[1].upper()

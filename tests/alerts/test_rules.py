@@ -251,20 +251,20 @@ def test_reports_unwritable_folder_in_one_line(tmp_path: Path) -> None:
 @pytest.mark.real
 def test_slack_messages_have_the_page_and_its_links(tmp_path: Path) -> None:
     receiver = _receiver(Receiver(name="r", slack_url_file="/url", channel="#gpus"))
-    annotations = {"summary": "n2 is lost.", "description": "<!here> x", "runbook_url": "http://r"}
+    annotations = {"summary": "<@1> &lt;", "description": "<!here> x", "runbook_url": "http://r"}
     data = {"status": "firing", "alerts": [{"annotations": annotations}] * 2}
     (tmp_path / "data").write_text(json.dumps(data))
     (tmp_path / "none.tmpl").touch()
-    title, text = (
+    title, fallback, text = (
         run(
             *(tool("amtool"), "template", "render", "--template.glob=none.tmpl"),
             *("--template.data=data", f"--template.text={receiver['slack_configs'][0][key]}"),
             cwd=tmp_path,
         )
-        for key in ("title", "text")
+        for key in ("title", "fallback", "text")
     )
-    assert title == "n2 is lost. (2 alerts)"
-    assert text.splitlines() == ["&lt;!here> x", "<http://r|Runbook>", "n2 is lost."]
+    assert title == fallback == "&lt;@1> &amp;lt; (2 alerts)"
+    assert text.splitlines() == ["&lt;!here> x", "<http://r|Runbook>", "&lt;@1> &amp;lt;"]
 
 
 def test_matchers_are_quoted_as_the_strict_parser_wants() -> None:

@@ -1,5 +1,6 @@
 // The list of incidents, and one incident with its evidence, votes, timeline and operators' actions.
 import { html, useEffect, useRef, useState } from "./vendor/preact-htm.js";
+import { fillIn } from "./commands.js";
 import { faultText, t } from "./i18n.js";
 import { ask, isOpen, keep, OPEN, state, notify, useTopics, who } from "./store.js";
 import { counterEvidence, nextSteps, votesOf, waitsForApproval } from "./explanations.js";
@@ -120,13 +121,11 @@ const Deliveries = ({ rows }) => html`<${Table} caption=${t("Deliveries")} heads
   rows=${rows.map((row) => [text(row.type), ...destination(row), text(row.attempts), text(row.error)])} />`;
 
 /** Replace NODE, MOUNT, .. in a command by the incident's own names, also in `NODE-bmc`. */
-const named = (command, subject) => text(command).replace(/\b(NODE|GPU|PCI|NIC|MOUNT|JOB)\b/g, (word) => text(subject[word.toLowerCase()] ?? word));
-
 function Runbook({ fault, subject }) {
   if (!fault.meaning) return null;
   const list = (lines) => html`<ul>${(lines || []).map((line, place) => html`<li key=${place}>${text(line)}</li>`)}</ul>`;
   return html`<section aria-labelledby="runbook"><h2 id="runbook">${t("Runbook")}</h2><p>${text(fault.meaning)}</p>
-    ${list(fault.advice)}<h3>${t("First commands")}</h3><pre tabindex="0">${(fault.first_commands || []).map((command) => named(command, subject)).join("\n")}</pre>
+    ${list(fault.advice)}<h3>${t("First commands")}</h3><pre tabindex="0">${(fault.first_commands || []).map((command) => fillIn(text(command), subject)).join("\n")}</pre>
     ${fault.undo ? html`<p><b>${t("Undo")}</b> ${text(fault.undo)}</p>` : null}</section>`;
 }
 
