@@ -21,9 +21,12 @@ from drills.chaos.real_site import RealSite
 from drills.chaos.run import ChaosResult, play
 from drills.chaos.site import write_config
 from drills.chaos.virtual_site import play_virtual
+from drills.harness.processes import cancel_on_interrupt
 from drills.harness.settings import free_members
+from drills.harness.site_secrets import remove_secrets
 from outrider.config.site import read_config
 from outrider.errors import InputError
+from outrider.shell_commands import outrider_command
 
 PROGRESS_SECONDS: Final = 10.0
 #: Violations that are printed of one run; later ones mostly follow from them.
@@ -89,7 +92,10 @@ def run_series(seeds: range, real: str | None, parallel: int, *, as_json: bool) 
                 on_result(play_virtual(make_plan(seed), config))
     else:
         set_up_logs(logging.ERROR)
-        asyncio.run(_play_real(seeds, real, parallel, on_result))
+        try:
+            asyncio.run(_play_real(seeds, real, parallel, on_result))
+        except asyncio.CancelledError:
+            raise KeyboardInterrupt from None
     click.echo(msgspec.json.encode(totals).decode() if as_json else _report(totals, real))
     return int(bool(totals.failed))
 
@@ -97,12 +103,16 @@ def run_series(seeds: range, real: str | None, parallel: int, *, as_json: bool) 
 async def _play_real(
     seeds: range, ledger: str, parallel: int, on_result: Callable[[ChaosResult], None]
 ) -> None:
+    cancel_on_interrupt()
     waiting = iter(seeds)
 
     async def work() -> None:
         for seed in waiting:
             folder = Path(tempfile.mkdtemp(prefix=f"outrider-chaos-{ledger}-{seed}-"))
-            result = await play(make_plan(seed), RealSite(folder, seed, etcd=ledger == "etcd"))
+            try:
+                result = await play(make_plan(seed), RealSite(folder, seed, etcd=ledger == "etcd"))
+            finally:
+                remove_secrets(folder)
             on_result(result)
             if result.violations:
                 (folder / "timeline").write_text("\n".join(result.timeline) + "\n")
@@ -130,8 +140,6 @@ def _report(totals: ChaosTotals, real: str | None) -> str:
     ]
     lines = [f"{name:<36}{count:>9,}" for name, count in rows]
     if totals.failed and totals.runs > 1:
-        option = f" --real {real}" if real else ""
-        lines.append(
-            f"replay: outrider simulate --chaos{option} --runs 1 --seed {min(totals.failed)}"
-        )
+        options = ({"real": real} if real else {}) | {"runs": 1, "seed": min(totals.failed)}
+        lines.append(f"replay: {outrider_command('simulate --chaos', **options)}")
     return "\n".join(lines)

@@ -6,14 +6,12 @@ import json
 import os
 import random
 import shutil
-import signal
 import statistics
 import sys
 import time
 from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
 
 import click
 import msgspec
@@ -48,7 +46,7 @@ from drills.drill.single_faults import (
 )
 from drills.faults import SHORT_NAMES
 from drills.harness.network import Loopback, Namespaces, make_network
-from drills.harness.processes import DrillError
+from drills.harness.processes import DrillError, cancel_on_interrupt
 from drills.harness.training.campaign_site import HANG_SECONDS
 from drills.harness.training.cluster import SHORT_STEPS, DrillCluster
 from drills.harness.training.records import RunRecords, newest_step, read_run
@@ -293,9 +291,7 @@ def _run_campaign(settings: CampaignSettings, network: str, as_json: bool) -> in
         click.echo(f"[{time.monotonic() - begin:6.1f} s] {text}", err=True)
 
     async def run() -> CampaignReport:
-        task = asyncio.current_task()
-        assert task is not None
-        cancel_on_interrupt(asyncio.get_running_loop(), task)
+        cancel_on_interrupt()
         await prepare_campaign(settings, log)
         net, why = _open_network(network)
         log(f"network: {why}")
@@ -369,9 +365,7 @@ async def _run_drill(
     folder: Path,
     as_json: bool,
 ) -> tuple[list[DrillResult], list[Assumption], dict[str, str | float]]:
-    task = asyncio.current_task()
-    assert task is not None
-    cancel_on_interrupt(asyncio.get_running_loop(), task)
+    cancel_on_interrupt()
     begin = time.monotonic()
 
     def log(text: str) -> None:
@@ -635,9 +629,3 @@ class CommitWatcher:
                             manifest, t=os.stat(path).st_mtime - offset
                         )
             await asyncio.sleep(0.02)
-
-
-def cancel_on_interrupt(loop: asyncio.AbstractEventLoop, task: "asyncio.Task[Any]") -> None:
-    """Cancel the task on Ctrl-C and SIGTERM, so that it ends all child processes."""
-    for number in (signal.SIGINT, signal.SIGTERM):
-        loop.add_signal_handler(number, task.cancel)

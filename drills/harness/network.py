@@ -17,7 +17,10 @@ from typing import Literal, Protocol, cast
 from drills.harness.kernel import unshare_network
 
 #: Addresses of the bridge (host part 1) and the nodes (host part 10 + index) in the namespaces.
-SUBNET = "10.77.0"
+#: The range is never routed (RFC 5737), so a configuration that is left names nobody's machine. Its
+#: upper half is for the services of Kubernetes. 192.0.2.0/24 is avoided: some sandboxes use it.
+SUBNET = "198.51.100"
+PREFIX_BITS = 25
 #: A bridge without a configured address takes the lowest one of its ports, and changes it when a
 #: node is added; existing nodes would then lose their connections.
 BRIDGE_MAC = "02:00:0a:4d:00:01"
@@ -79,7 +82,7 @@ class Namespaces:
         )
         _ip("link", "set", f"node{index}", "master", "bridge0", "up")
         script = (
-            f"ip link set lo up && ip addr add {self.node_address(index)}/24 dev eth0 "
+            f"ip link set lo up && ip addr add {self.node_address(index)}/{PREFIX_BITS} dev eth0 "
             "&& ip link set eth0 up"
         )
         subprocess.run(
@@ -161,7 +164,7 @@ def make_network(wanted: str = "auto") -> tuple[Namespaces | Loopback, str]:
         unshare_network()
         _ip("link", "set", "lo", "up")
         _ip("link", "add", "bridge0", "address", BRIDGE_MAC, "type", "bridge")
-        _ip("addr", "add", f"{SUBNET}.1/24", "dev", "bridge0")
+        _ip("addr", "add", f"{SUBNET}.1/{PREFIX_BITS}", "dev", "bridge0")
         _ip("link", "set", "bridge0", "up")
     except (OSError, subprocess.SubprocessError) as error:
         reason = error.strerror if isinstance(error, OSError) and error.strerror else str(error)

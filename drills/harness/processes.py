@@ -232,3 +232,14 @@ def child_pids(pid: int) -> list[int]:
 def command_line(pid: int) -> list[str]:
     """Return the words of a process's command line."""
     return read_process_file(pid, "cmdline").split("\0")
+
+
+def cancel_on_interrupt() -> None:
+    """Cancel the present task on Ctrl-C, SIGTERM and a closed terminal, so that it cleans up."""
+    task = asyncio.current_task()
+    assert task is not None
+    numbers = [signal.SIGINT, signal.SIGTERM]
+    if signal.getsignal(signal.SIGHUP) is not signal.SIG_IGN:  # as under nohup
+        numbers.append(signal.SIGHUP)
+    for number in numbers:
+        asyncio.get_running_loop().add_signal_handler(number, task.cancel)

@@ -268,9 +268,13 @@ class SlurmCluster(Slurm):
         send_signal(self._steps(node), signal.SIGKILL)
 
     def stop(self) -> None:
-        """Kill all daemons, and the steps, which outlive slurmd."""
-        self.daemons.close(signal.SIGKILL)
-        send_signal(self._steps(), signal.SIGKILL)
+        """Kill all daemons, and the steps, which outlive slurmd. Remove the keys."""
+        try:
+            self.daemons.close(signal.SIGKILL)
+            send_signal(self._steps(), signal.SIGKILL)
+        finally:
+            for key in self.folder.glob("*.key"):
+                key.unlink()
 
     def _steps(self, node: str = "") -> list[int]:
         """Return the processes of a node's jobs; without a node, all that use this Slurm."""

@@ -45,6 +45,7 @@ from drills.harness.settings import (
 )
 from drills.harness.site_client import SiteClient
 from drills.harness.site_processes import SiteProcesses
+from drills.harness.site_secrets import remove_secrets
 from drills.large_job.healthy import GPUS, READINGS, REPETITIONS, leaves
 from drills.large_job.node import JOB, LargeJobNode, Surroundings
 from drills.large_job.receiver import receiver
@@ -149,6 +150,7 @@ class LargeSite:
             raise DrillError(f"{needed} open files are needed, {hard} allowed: use fewer witnesses")
         resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
         async with contextlib.AsyncExitStack() as stack:
+            stack.callback(remove_secrets, self.folder)
             stack.callback(self.around.loop.close)
             self._stack = stack
             await stack.enter_async_context(receiver(self._receiver_port, self._on_webhook))

@@ -68,7 +68,7 @@ def build_cell(
         f"spare{number}" for number in range(min(spares_max, max(SPARES_MIN, len(victims))))
     )
     nodes += [
-        Node(node=name, rack="spares", gpus=options.gpus_per_node, address=f"10.255.0.{i + 1}")
+        Node(node=name, rack="spares", gpus=options.gpus_per_node, address=f"240.255.0.{i + 1}")
         for i, name in enumerate(spares)
     ]
     slots = tuple((name, gpu) for name in members for gpu in range(options.gpus_per_node))
@@ -92,7 +92,8 @@ def _node(index: int, options: Options) -> Node:
         gpus=options.gpus_per_node,
         nics={f"mlx5_{rail}": f"leaf{pod}-{rail}" for rail in range(NICS)},
         switch=f"mgmt{pod}",
-        address=f"10.{index >> 16 & 255}.{index >> 8 & 255}.{index & 255}",
+        # Reserved, and never routed (RFC 1112); the ranges of RFC 5737 are too small.
+        address=f"240.{index >> 16 & 255}.{index >> 8 & 255}.{index & 255}",
         pcis=tuple(pci_address(gpu) for gpu in range(options.gpus_per_node)),
         uuids=tuple(gpu_uuid(node_name(index), gpu) for gpu in range(options.gpus_per_node)),
     )

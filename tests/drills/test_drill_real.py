@@ -2,6 +2,7 @@
 
 import json
 import os
+import re
 import signal
 import subprocess
 import sys
@@ -34,6 +35,12 @@ def processes_in(folder: Path) -> list[str]:
     return found
 
 
+def credentials_in(folder: Path) -> list[Path]:
+    """Return the folders of secrets, and the logs with the console's token."""
+    logs = [one for one in folder.rglob("*.log") if re.search(rb"token=[0-9a-f]", one.read_bytes())]
+    return [*folder.rglob("*secret*"), *logs]
+
+
 def test_recovers_from_a_killed_rank_with_identical_training(tmp_path: Path) -> None:
     pytest.importorskip("torch")
     done = drill("--fault", "kill", "--json", "--out", str(tmp_path / "drill"))
@@ -55,6 +62,7 @@ def test_recovers_from_a_killed_rank_with_identical_training(tmp_path: Path) -> 
     assert [action["type"] for action in result["actions"]][:1] == ["job.snapshot.requested"]
     report = (tmp_path / "drill" / "report.html").read_text()
     assert "kill" in report and "<svg" in report
+    assert credentials_in(tmp_path) == []
     assert processes_in(tmp_path) == []
 
 
@@ -75,6 +83,7 @@ def test_an_interrupted_drill_leaves_no_process(tmp_path: Path) -> None:
     _, messages = child.communicate(timeout=60)
     assert child.returncode == 130
     assert "interrupted" in messages and "Traceback" not in messages
+    assert credentials_in(tmp_path) == []
     assert processes_in(tmp_path) == []
 
 

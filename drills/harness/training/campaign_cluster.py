@@ -71,13 +71,13 @@ class CampaignCluster(DrillCluster):
         )
         self._tasks: set[asyncio.Task[None]] = set()
 
-    async def __aexit__(self, *details: object) -> None:
+    async def _stop(self) -> None:
         for task in self._tasks:
             task.cancel()
         for relay in self.paths.values():
             relay.close()
         await self.monitoring.close()
-        await super().__aexit__(*details)
+        await super()._stop()
 
     async def _start(self) -> None:
         await self.monitoring.start(self.site.config_path())

@@ -2,7 +2,6 @@
 
 import asyncio
 import random
-import shutil
 from pathlib import Path
 from typing import Any, Self
 
@@ -32,7 +31,7 @@ PACE_SECONDS = 0.1
 
 
 class DrillCluster:
-    """All processes of one run. Use `async with`; none outlives it.
+    """All processes of one run. Use `async with`; none outlives it, nor does a secret.
 
     Attributes:
         job: what is trained, and on which device.
@@ -83,6 +82,12 @@ class DrillCluster:
         return self
 
     async def __aexit__(self, *_: object) -> None:
+        try:
+            await self._stop()
+        finally:  # also if that fails, or a second Ctrl-C ends it
+            self.site.clean_up()
+
+    async def _stop(self) -> None:
         if self._client is not None:
             await self._client.close()
         for relay in self.relays.values():
@@ -91,7 +96,6 @@ class DrillCluster:
         await asyncio.to_thread(self.services.close)
         for node in self.nodes.values():
             await node.close()
-        shutil.rmtree(self.site.run_dir, ignore_errors=True)
 
     async def _start(self) -> None:
         site = self.site

@@ -11,6 +11,7 @@ from pathlib import Path
 from drills.harness.network import Loopback, Namespaces
 from drills.harness.ports import free_port
 from drills.harness.settings import make_secrets, node_settings, watch_settings, webhook_settings
+from drills.harness.site_secrets import remove_secrets
 from outrider.config.witness import Member
 
 WITNESSES = ("w1", "w2", "w3")
@@ -43,6 +44,13 @@ class Site:
 
     def prepare(self) -> None:
         """Create folder, secrets and configuration, and choose ports."""
+        try:
+            self._prepare()
+        except BaseException:
+            remove_secrets(self.folder)
+            raise
+
+    def _prepare(self) -> None:
         for name in ("logs", "records", "snapshots", "secrets"):
             (self.folder / name).mkdir(parents=True, exist_ok=True)
         memory = Path("/dev/shm")  # noqa: S108 - the agents' memory files belong on a memory file system
@@ -55,6 +63,11 @@ class Site:
         webhook.chmod(0o600)
         self._choose_ports()
         self.config_path().write_text(self._toml({}))
+
+    def clean_up(self) -> None:
+        """Remove the folder in memory and all secrets. Logs, records and the ledger are kept."""
+        shutil.rmtree(self.run_dir, ignore_errors=True)
+        remove_secrets(self.folder)
 
     def secret(self, name: str) -> Path:
         """Return the path of a secret."""

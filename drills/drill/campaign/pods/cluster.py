@@ -30,12 +30,12 @@ class PodCluster(CampaignCluster):
         self.scheduler = KubernetesJobs(site, self.nodes)
         self._control = PodNode(site, CONTROL_NODE)
 
-    async def __aexit__(self, *details: object) -> None:
+    async def _stop(self) -> None:
         async with contextlib.AsyncExitStack() as last:
             last.callback(unmount, self.site.cluster_folder())
             last.push_async_callback(self.scheduler.control_plane.stop)
             last.push_async_callback(self._control.close)
-            last.push_async_callback(super().__aexit__, *details)
+            last.push_async_callback(super()._stop)
             await self._keep_events()
 
     async def _keep_events(self) -> None:

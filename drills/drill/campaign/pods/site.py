@@ -1,16 +1,21 @@
 """The site of a campaign in pods: its addresses, and the files that its pods mount."""
 
 from dataclasses import dataclass
+from ipaddress import ip_network
 from pathlib import Path
 from typing import Final
 
+from drills.harness.network import SUBNET
 from drills.harness.training.campaign_site import CampaignSite
 
 #: The node of the witnesses' pod. It has the hub's address, and is not watched.
 CONTROL_NODE: Final = "control"
-POD_RANGE: Final = "10.78.0.0/16"
-SERVICE_RANGE: Final = "10.79.0.0/24"
-API_SERVICE: Final = "10.79.0.1"
+#: Like the nodes' addresses, those of pods and services are never routed (RFC 5737).
+POD_RANGE: Final = "203.0.113.0/24"
+SERVICE_RANGE: Final = f"{SUBNET}.128/25"
+API_SERVICE: Final = f"{SUBNET}.129"
+#: Each of up to eight nodes has addresses for 29 pods.
+_NODE_PREFIX_BITS: Final = 27
 API_PORT: Final = 6443
 #: The label by which the chart selects nodes, with its default values.
 GPU_LABEL: Final = "nvidia.com/gpu.present"
@@ -47,4 +52,5 @@ class PodSite(CampaignSite):
 
     def pod_range(self, node: str) -> str:
         """Return the addresses of a node's pods."""
-        return f"10.78.{(CONTROL_NODE, *self.nodes).index(node)}.0/24"
+        ranges = list(ip_network(POD_RANGE).subnets(new_prefix=_NODE_PREFIX_BITS))
+        return str(ranges[(CONTROL_NODE, *self.nodes).index(node)])
