@@ -121,6 +121,8 @@ PRINTED: Final = frozenset({"log", "logs"})
 #: Source of what is derived from the series of a metrics store. A series that is missing there may
 #: have been dropped, relabelled or delayed on its way.
 STORE: Final = "prometheus"
+#: Reason code of a suspicion that rests on such a missing series alone. It pages, and no more.
+NO_SERIES: Final = "no_series"
 
 
 class Signal(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):

@@ -18,6 +18,7 @@ from outrider.catalogue.faults import FAULTS
 from outrider.config.detection import ReadingLimits
 from outrider.incidents import Evidence, confirmation
 from outrider.signals import (
+    NO_SERIES,
     STORE,
     EccPayload,
     GpuCountPayload,
@@ -63,7 +64,6 @@ BUSY: Final = 50.0
 #: Words in the reasons for a low clock that mean heat, or lack of power.
 _HEAT: Final = ("thermal", "hw_slowdown", "power_brake")
 _SLOWS_THE_JOB: Final = "throttled_and_slow"
-_NO_SERIES: Final = "no_series"
 
 
 @dataclass(slots=True)
@@ -453,7 +453,7 @@ class GpuHealthRule(Rule):
     def _missing_series(self, subject: Subject, key: Subject, text: str, now: float) -> None:
         """Page for GPUs without series. Only a second source can take their node out."""
         known = self.suspicions.find("gpu.missing", key)
-        if known is not None and known.verdict == "faulty" and known.reason_code != _NO_SERIES:
+        if known is not None and known.verdict == "faulty" and known.reason_code != NO_SERIES:
             return  # another source has reported it, with its own response
         self.suspicions.suspect(
             "gpu.missing",
@@ -462,7 +462,7 @@ class GpuHealthRule(Rule):
             now=now,
             evidence=(confirmation(now, "gpu_count", subject, text),),
             reason=f"{text}: check whether the node has lost a GPU, or the store its series",
-            reason_code=_NO_SERIES,
+            reason_code=NO_SERIES,
             response="page",
             repair="investigate",
             lasts=LASTS_SECONDS,

@@ -26,8 +26,17 @@ from outrider.catalogue.faults import RESPONSES, Response
 from outrider.incidents import Evidence, VoteDetails, confirmation, vote_key
 from outrider.parsers.sxid import parse_sxid
 from outrider.parsers.xid import parse_xid
-from outrider.signals import PRINTED, GpuPayload, KernelPayload, Signal, Subject, XidPayload
+from outrider.signals import (
+    NO_SERIES,
+    PRINTED,
+    GpuPayload,
+    KernelPayload,
+    Signal,
+    Subject,
+    XidPayload,
+)
 
+_MAY_BE_OLD: Final = "it may be an old one, because its series was missing from Prometheus before"
 #: GPUs that the text of an incident names; more are counted.
 NAMED_GPUS: Final = 8
 #: Suspicions end after this unless they are renewed.
@@ -325,9 +334,8 @@ class GpuXidRule(Rule):
     def _read(self, signal: Signal, payload: XidPayload, now: float) -> None:
         signal, payload = parsed(signal, payload)
         reading = read_code(signal, self.codes)
-        if payload.may_be_old and reading.response in ("drain", "restart"):
-            note = "it may be an old one, because its series was missing from Prometheus before"
-            reading = replace(reading, response="page", decisive=False, note=note)
+        if payload.may_be_old and reading.response in ("page", "drain", "restart"):
+            reading = replace(reading, response="page", decisive=False, note=_MAY_BE_OLD)
         gpu = self._device(signal, payload)
         if gpu is None:
             self.cluster.count("code of an unknown card")
@@ -701,6 +709,7 @@ class GpuXidRule(Rule):
         if before is not None and before != key:
             replaced.append(vote_key(*before, ""))
         case.renew_at = now + RENEW_SECONDS
+        may_be_old = all(one.reading.note == _MAY_BE_OLD for one in asking or [line])
         self.suspicions.suspect(
             fault,
             subject,
@@ -713,7 +722,7 @@ class GpuXidRule(Rule):
             repair=case.repair() if asking else line.reading.repair,
             evidence=tuple(case.evidence),
             reason=text,
-            reason_code=f"code_{response}",
+            reason_code=NO_SERIES if may_be_old else f"code_{response}",
             details=VoteDetails(
                 codes=sorted({one.reading.code.code for one in case.lines.values()}),
                 root=line.reading.code.code,
