@@ -134,11 +134,14 @@ class StoreHistory:
             metrics = self._survey.metrics if has_gauges else without_gauges(self._survey.metrics)
             ask = partial(self._ask_minutes, metrics, marks)
             pieces = Pieces(self._store, SAMPLES_MINUTES_MAX, SAMPLES_MINUTES_MAX)
+            partial_answers = self._store.partial_answers
             async for minutes, answer in pieces.read(ask, self._minutes(hours)):
+                is_partial = self._store.partial_answers > partial_answers
+                partial_answers = self._store.partial_answers
                 if isinstance(answer, str):
                     unread.append(unread_text(node, minutes, 60, answer))
                 else:
-                    found.add(signals.read(answer, with_gauges=has_gauges))
+                    found.add(signals.read(answer, with_gauges=has_gauges, is_partial=is_partial))
         return signals, found.finish(), unread
 
     async def _ask_minutes(
