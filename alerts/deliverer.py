@@ -536,7 +536,7 @@ async def serve(config: Config) -> None:
         senders = make_senders(settings, ledger, config.get(SiteSection).name, switches)
         security = config.get(SecuritySection)
         tokens = security.viewer_tokens() if security.viewer_token_file else ()
-        async with metrics.serve(settings, ledger, tokens), scheduler_reports(config):
+        async with metrics.serve(settings, ledger, tokens), scheduler_reports(config, ledger):
             holder = f"deliverer-{time.monotonic_ns():x}"
             jitter = random.Random()  # noqa: S311
             await Deliverer(ledger, settings, senders, holder, jitter, metrics).run()
@@ -558,8 +558,8 @@ async def follow_switches(config: Config, switches: dict[str, str]) -> None:
 
 
 @contextlib.asynccontextmanager
-async def scheduler_reports(config: Config) -> AsyncIterator[None]:
-    """Pass on to the witnesses what schedulers know: reports of nodes, and evictions by Kueue.
+async def scheduler_reports(config: Config, ledger: Ledger) -> AsyncIterator[None]:
+    """Pass on to the witnesses what schedulers know: reports of nodes, and stops of jobs.
 
     Needs witnesses in the configuration, and a key or a token of the agents.
     """
@@ -572,11 +572,13 @@ async def scheduler_reports(config: Config) -> AsyncIterator[None]:
         return
     from alerts.schedulers.kueue_watch import KueueWatch
     from alerts.schedulers.node_reports import readers
+    from alerts.schedulers.slurm_suspensions import SuspensionReporter
     from alerts.schedulers.witness_client import WitnessClient
 
     send = WitnessClient(witnesses, security).send
     watched = [one for one in settings.kubernetes if one.watch_kueue and one.rank_map]
     work = [*readers(settings, send), *(KueueWatch(one, send).run() for one in watched)]
+    work += [SuspensionReporter(one, ledger, send).run() for one in settings.slurm]
     tasks = [asyncio.ensure_future(one) for one in work]
     try:
         yield

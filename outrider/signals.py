@@ -47,6 +47,8 @@ KINDS: Final[dict[str, Layer]] = {
     "rank_error": "application",
     "process_exit": "application",
     "snapshot": "application",
+    # A scheduler's word on a job without progress: `suspended`, or `resumed` at `observed_s`.
+    "suspension": "operator",
     "maintenance": "operator",
     "witness": "operator",
     # Whether a witness can read the store that stands in for agents: `ok` or `failed`.
@@ -862,6 +864,7 @@ PAYLOADS: Final[dict[str, type[Payload]]] = {
     "rank_error": RankErrorPayload,
     "process_exit": ProcessExitPayload,
     "snapshot": SnapshotPayload,
+    "suspension": Payload,
     "maintenance": Payload,
     "witness": WitnessPayload,
     "metrics_store": Payload,

@@ -61,7 +61,7 @@ class SchedulerError(Exception):
         code: `unreachable`, `unauthorised`, `no_such_node`, `no_such_job`, `no_such_object`,
             `no_spare`, `spare_unfit`, `job_over`, `not_supported`, `strange_answer`, `busy`,
             `not_pending`, `unwritable`, `unreadable`, `damaged`, `ambiguous`, `foreign_job`,
-            `unsafe_name`, `no_rights`, `job_failed` or `pending`.
+            `unsafe_name`, `no_rights`, `job_failed`, `suspended` or `pending`.
         again: a later attempt may succeed.
         wait: the delay that the scheduler asked for, seconds; None if it did not.
     """

@@ -40,6 +40,7 @@ from alerts.schedulers.slurm_api import (
     ENDED,
     FAILED,
     RUNNING,
+    SUSPENDED,
     SlurmApi,
     SlurmJob,
     SlurmNode,
@@ -181,6 +182,9 @@ class SlurmScheduler:
         return saved is not None and saved.fence > 0 and saved.launch == str(job.job_id)
 
     async def _requeue(self, job: SlurmJob, order: Data) -> Done:
+        if job.states & SUSPENDED:
+            reason = f"job {job.job_id} is suspended in Slurm, and a requeue would undo that"
+            raise SchedulerError(reason, "suspended", again=False)
         nodes, problem = await self._next_nodes(job, order)
         if job.states & RUNNING:
             job = await self._hold(job)  # has no effect if the job has ended since it was read

@@ -10,6 +10,7 @@ import json
 import re
 from collections.abc import Callable
 from dataclasses import dataclass
+from datetime import datetime
 from typing import Any, Final, Protocol, TypeVar
 
 import aiohttp
@@ -29,6 +30,9 @@ ENDED: Final = frozenset({"COMPLETED", "CANCELLED", "TIMEOUT", "DEADLINE"})
 FAILED: Final = frozenset({"FAILED", "NODE_FAIL", "BOOT_FAIL"})
 #: States in which a job holds its nodes.
 RUNNING: Final = frozenset({"RUNNING", "CONFIGURING", "SUSPENDED", "STAGE_OUT"})
+#: States of a job whose processes Slurm has stopped: by `scontrol suspend`, by a pre-emption or
+#: gang scheduling, or by `scancel --signal=STOP`.
+SUSPENDED: Final = frozenset({"SUSPENDED", "STOPPED"})
 #: Text in scontrol's errors -> (code, a later attempt may succeed).
 _ERRORS: Final = (
     ("munge encode failed", "unauthorised", True),
@@ -69,6 +73,7 @@ _KEYS: Final = {
     "NumTasks": "tasks",
     "Priority": "priority",
     "Requeue": "requeue",
+    "SuspendTime": "suspend_time",
     "ExcNodeList": "excluded_nodes",
     "NTasksPerN:B:S:C": "tasks_per_node",
 }
@@ -96,6 +101,7 @@ class SlurmJob:
         user: number of the user who submitted it; None: Slurm does not say.
         excluded: nodes on which it must not run.
         reason: why it waits in the queue.
+        suspend_wall: when it was last suspended or resumed, seconds since 1970; 0: never.
     """
 
     job_id: int
@@ -113,6 +119,7 @@ class SlurmJob:
     user: int | None = None
     excluded: tuple[str, ...] = ()
     reason: str = ""
+    suspend_wall: float = 0.0
 
     @property
     def reference(self) -> str:
@@ -381,7 +388,16 @@ def parse_job(record: JsonObject) -> SlurmJob:
         user=int(user) if user.isdecimal() else None,
         excluded=_node_list(record.get("excluded_nodes")),
         reason=str(record.get("state_reason") or record.get("reason") or ""),
+        suspend_wall=_wall_time(record.get("suspend_time")),
     )
+
+
+def _wall_time(value: Any) -> float:
+    """Return a time of Slurm as seconds since 1970. scontrol's lines have the local time."""
+    try:
+        return datetime.fromisoformat(value).timestamp()
+    except (TypeError, ValueError, OverflowError):
+        return _number(value)
 
 
 def _node_list(text: object) -> tuple[str, ...]:

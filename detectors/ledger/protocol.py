@@ -25,6 +25,8 @@ RowState = Literal["pending", "sent", "done", "failed", "dead"]
 
 #: The one webhook whose effect is reported back by a signal (`snapshot`, state `committed`).
 SNAPSHOT_TYPE = "job.snapshot.requested"
+#: In place of a node, the address of the orders that the deliverer answers for the schedulers.
+SCHEDULERS = "/schedulers"
 
 
 class LedgerError(OutriderError):

@@ -29,7 +29,7 @@ from outrider.signals import Signal
 
 #: Kinds that witnesses and operators produce, never agents.
 NOT_FROM_AGENTS: Final = frozenset(
-    {"heartbeat", "power", "maintenance", "witness", "node_report", "metrics_store"}
+    {"heartbeat", "power", "maintenance", "witness", "node_report", "metrics_store", "suspension"}
 )
 #: Sources that only witnesses, operators and the configuration have.
 NOT_OF_AGENTS: Final = frozenset({"operator", "witness", "site"})

@@ -6,7 +6,7 @@ from typing import Final
 import msgspec
 
 from detectors.ledger.incident_record import IncidentRecord, iso
-from detectors.ledger.protocol import SNAPSHOT_TYPE, OrderTo, OutboxRow, StoredIncident
+from detectors.ledger.protocol import SCHEDULERS, SNAPSHOT_TYPE, OrderTo, OutboxRow, StoredIncident
 from outrider.fleet import Fleet, Job
 from outrider.incidents import (
     Action,
@@ -284,7 +284,7 @@ def probe_orders(request: ProbeRequest, fleet: Fleet, ports: tuple[int, int]) ->
 
 
 def copy_orders(request: CopyRequest, job: Job | None) -> list[OrderTo]:
-    """Return the order for the nodes of the job."""
+    """Return the order for the nodes of the job; about a stalled job, for its scheduler too."""
     order = Order(
         number=0,
         id=request.decision_id,
@@ -293,7 +293,11 @@ def copy_orders(request: CopyRequest, job: Job | None) -> list[OrderTo]:
         reason=request.reason,
         stalled=request.stalled,
     )
-    return _to_nodes_of(job, order, COPY_SECONDS)
+    orders = _to_nodes_of(job, order, COPY_SECONDS)
+    if request.stalled and job is not None:
+        question = msgspec.structs.replace(order, launch=job.launch or None)
+        orders.append(OrderTo(to=SCHEDULERS, order=question, keep_seconds=COPY_SECONDS))
+    return orders
 
 
 def _to_nodes_of(job: Job | None, order: Order, keep_seconds: float) -> list[OrderTo]:

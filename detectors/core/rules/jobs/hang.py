@@ -43,6 +43,8 @@ TIMEOUTS_MAX = 8
 ASK_AHEAD_SECONDS = 12.0
 #: Times between further requests; the last one is repeated.
 ASK_AGAIN_SECONDS = (5.0, 25.0, 60.0, 120.0, 300.0)
+#: A job counts as suspended for this long after its scheduler has said so; then it is asked again.
+SUSPENSION_SECONDS = 30.0
 #: With more ranks than this, answers are judged together after `TOGETHER_SECONDS`, not one by one.
 AT_ONCE_RANKS, TOGETHER_SECONDS = 64, 1.0
 
@@ -108,6 +110,7 @@ class HangRule(Rule):
             "stacks": self._stacks,
             "kernel": self._process,
             "process_exit": self._process_exit,
+            "suspension": self._suspension,
         }
 
     def job_advanced(self, state: JobState, now: float) -> None:
@@ -135,6 +138,12 @@ class HangRule(Rule):
             if state.name not in self.suspected:
                 state.moved_t = max(state.moved_t, now)
 
+    def witness_stalled(self, seconds: float, now: float) -> None:
+        """Do not count a stall against jobs: under `--watch` both are suspended together."""
+        for state in self.cluster.jobs.values():
+            if state.name not in self.suspected and state.moved_t < now:
+                state.moved_t = min(state.moved_t + seconds, now)
+
     def stall_cause_reported(self, now: float) -> None:
         """Report the jobs that hang again: the signal may name their cause."""
         if self.suspected:
@@ -157,6 +166,21 @@ class HangRule(Rule):
         state = self.cluster.jobs.get(signal.job or "")
         if state is not None and state.has_no_ranks and state.name in self.suspected:
             self._release(state, now, "all of its ranks have ended")
+
+    def _suspension(self, signal: Signal, payload: Payload, now: float) -> None:
+        """Count a job's time without progress from the end of its suspension by the scheduler."""
+        state = self.cluster.job_of(signal, payload, now)
+        if state is None:
+            return
+        is_suspended = signal.value == "suspended"
+        until = now + SUSPENSION_SECONDS if is_suspended else observed_t(signal, payload, now)
+        if until <= state.moved_t:
+            return
+        state.moved_t = until
+        state.recalled_hang = False
+        if state.name in self.suspected:
+            self._release(state, now, "its scheduler has suspended it")
+        self._wake(state)
 
     def new_attempt(self, state: JobState, now: float) -> None:
         """Forget what the ranks of the attempt before reported."""

@@ -1,0 +1,133 @@
+"""A job that Slurm has suspended is neither a hang nor restarted."""
+
+import time
+from datetime import datetime
+
+import pytest
+
+from alerts.schedulers.base import SchedulerError
+from alerts.schedulers.slurm import SlurmScheduler
+from alerts.schedulers.slurm_api import SlurmJob, parse_job, parse_lines
+from alerts.schedulers.slurm_suspensions import SuspensionReporter, suspension_signal
+from alerts.webhook_schema import Data
+from detectors.ledger.protocol import SCHEDULERS
+from detectors.witness.webhook_bodies import copy_orders
+from drills.harness.core_cluster import Cluster
+from outrider.config.policy import Policy
+from outrider.config.targets import SlurmTarget
+from outrider.fleet import Job
+from outrider.incidents import CopyRequest
+
+JOB = Job(job="j1", launch="17", slots=(("n1", 0),))
+
+
+def slurm_job(state: str, suspend_wall: float = 0.0) -> SlurmJob:
+    record = {"job_id": 17, "job_state": state, "nodes": "n1", "suspend_time": int(suspend_wall)}
+    return parse_job(record)
+
+
+class ReadOnlySlurm:
+    """Has one job, and fails the test at any change."""
+
+    def __init__(self, job: SlurmJob) -> None:
+        self.asked: list[int] = []
+        self._job = job
+
+    async def job(self, job_id: int) -> SlurmJob:
+        self.asked.append(job_id)
+        if job_id != self._job.job_id:
+            raise SchedulerError("invalid job id", "no_such_job", again=False)
+        return self._job
+
+
+def run_beside_slurm(cluster: Cluster, job: SlurmJob, seconds: int) -> None:
+    """Answer the witnesses' questions a second later. Slurm's clock is that of the cluster."""
+    for _ in range(seconds):
+        asked = len(cluster.copies())
+        cluster.run(1.0)
+        for request in cluster.copies()[asked:]:
+            for order in copy_orders(request, JOB):
+                signal = suspension_signal(order.order, job, "slurm", cluster.now, cluster.now)
+                if order.to == SCHEDULERS and signal is not None:
+                    cluster.deliver(signal)
+
+
+def training(**policy) -> Cluster:
+    cluster = Cluster(policy=Policy(mode="act", train_seconds=60.0, **policy))
+    cluster.submit("17")
+    cluster.run(10.0)
+    cluster.stepping = False
+    return cluster
+
+
+def test_a_suspended_job_gets_no_incident_and_is_watched_after_its_resume() -> None:
+    cluster = training()
+    run_beside_slurm(cluster, slurm_job("SUSPENDED", cluster.now), 300)
+    assert cluster.changes() == []
+    run_beside_slurm(cluster, slurm_job("RUNNING", cluster.now), 100)
+    assert [one.action for one in cluster.actions()][-1] == "restart"
+
+
+def test_a_suspension_that_ended_before_the_question_does_not_count_as_a_hang() -> None:
+    cluster = training()
+    cluster.run(15.0)
+    run_beside_slurm(cluster, slurm_job("RUNNING", cluster.now), 25)
+    assert cluster.changes() == []
+
+
+def test_a_hang_is_withdrawn_when_slurm_answers_late() -> None:
+    cluster = training()
+    cluster.run(35.0)
+    assert cluster.confirmed() == ["job.hang"]
+    run_beside_slurm(cluster, slurm_job("SUSPENDED", 10.0), 120)
+    assert not cluster.council.open
+    assert "restart" not in [one.action for one in cluster.actions()]
+
+
+def test_a_job_that_was_suspended_with_its_witnesses_does_not_hang() -> None:
+    cluster = training()
+    cluster.now += 150.0
+    for engine in cluster.engines.values():
+        engine.note_stall(150.0, cluster.now)
+    cluster.run(10.0)
+    assert "job.hang" not in cluster.confirmed()
+
+
+async def test_slurm_is_asked_once_for_each_question(leader) -> None:
+    ledger = leader.ledger
+    api = ReadOnlySlurm(slurm_job("SUSPENDED"))
+    sent = []
+
+    async def report(signals) -> bool:
+        sent.extend(signals)
+        return True
+
+    for number, (launch, stalled) in enumerate([("17", True), ("18", True), ("17", False)]):
+        request = CopyRequest(decision_id=f"c{number}", job="j1", reason="", stalled=stalled)
+        await ledger.put_orders(copy_orders(request, Job(job="j1", launch=launch, slots=JOB.slots)))
+    reporter = SuspensionReporter(SlurmTarget(name="slurm", rank_map_dir="/"), ledger, report, api)
+    await reporter.once()
+    await reporter.once()
+    assert api.asked == [17, 18]
+    assert [(one.job, one.value, one.data) for one in sent] == [
+        ("j1", "suspended", {"launch": "17"})
+    ]
+
+
+@pytest.mark.parametrize("state", ["SUSPENDED", "RUNNING+STOPPED"])
+async def test_a_suspended_job_is_not_requeued(tmp_path, state: str) -> None:
+    target = SlurmTarget(name="slurm", rank_map_dir=str(tmp_path))
+    scheduler = SlurmScheduler(target, ReadOnlySlurm(slurm_job(state)))
+    with pytest.raises(SchedulerError) as caught:
+        await scheduler.restart(Data(fence=5, job="j1", launch="17", attempt=1))
+    assert (caught.value.code, caught.value.again) == ("suspended", False)
+
+
+def test_reads_the_time_of_a_suspension_in_each_of_slurms_forms() -> None:
+    wall = int(time.time())
+    local = datetime.fromtimestamp(wall).isoformat()
+    (line,) = parse_lines(f"JobId=17 JobState=RUNNING SuspendTime={local} SecsPreSuspend=4")
+    (never,) = parse_lines("JobId=17 JobState=RUNNING SuspendTime=None SecsPreSuspend=0")
+    wrapped = {"suspend_time": {"set": True, "infinite": False, "number": wall}}
+    records = (line, {"suspend_time": wall}, wrapped, never)
+    assert [parse_job(record).suspend_wall for record in records] == [wall, wall, wall, 0]
