@@ -750,6 +750,7 @@ class JobPayload(Payload):
         spares: nodes of the job's allocation that have no rank.
         batch_host: the node without which the allocation ends; empty: there is none.
         fence: under which `outrider run` started the attempt.
+        epoch: how often the submission has begun to count its attempts again. A witness adds it.
         over: whether the job has ended.
         user: number of the user that it runs as; the agent has it from the kernel.
     """
@@ -762,6 +763,7 @@ class JobPayload(Payload):
     spares: tuple[str, ...] = ()
     batch_host: str = ""
     fence: Annotated[int, msgspec.Meta(ge=0, lt=1 << 62)] = 0
+    epoch: Annotated[int, msgspec.Meta(ge=0, lt=1 << 31)] | None = None
     over: Flag = None
     user: int | None = None
 

@@ -421,13 +421,20 @@ class Council:
         before = stored = self._stored_starts.pop(signal.job or "", None)
         if known is not None and before is None:
             before = known.launch, known.attempt
+        epoch_before = payload.epoch if known is None else known.epoch
         self.recovery.follow_fence(payload.fence)
         state = self.cluster.update_job(signal, payload, now)
         self.store.spares_moved = True  # a spare on which a job ran may be free now
         decisions: list[Decision] = []
         if state is not None:
             if before is not None and before[0] and before[0] != state.launch:
-                decisions += self.store.submitted_again(state, now)
+                decisions += self.store.submitted_again(state, "submitted", now)
+            elif before is not None and (
+                state.epoch > (epoch_before or 0) or (state.epoch and state.attempt < before[1])
+            ):
+                decisions += self.standstills.job_over(state.name, now)
+                decisions += self.store.submitted_again(state, "started", now)
+                before = None
             # A new leader reads every job again; the last one has followed those starts already.
             for incident in self.open.values() if stored != (state.launch, state.attempt) else ():
                 attempt = incident.jobs.get(state.name, state.attempt)

@@ -29,7 +29,7 @@ from outrider.incidents import Decision
 from outrider.protocol.restart_summaries import NodeRanks
 from outrider.protocol.step_summaries import NodeSteps
 from outrider.protocol.wire import Heartbeat
-from outrider.signals import KINDS, Payload, Signal, validate
+from outrider.signals import KINDS, JobPayload, Payload, Signal, validate
 
 #: Frequent kinds: after them only `Rule.wake_at` moves the deadline. After others every rule is
 #: asked for its own, when the deadline is next needed.
@@ -91,6 +91,14 @@ class Engine:
         if left_out:
             self.cluster.count("malformed")
         return [] if payload is None else self._handle(handlers, signal, payload, now)
+
+    def epoch_of(self, report: Signal) -> int:
+        """Return the epoch of a `job` signal, before it is observed; see `job_starts`."""
+        _, payload, _ = validate(report)
+        state = self.cluster.jobs.get(report.job or "")
+        if not isinstance(payload, JobPayload) or not isinstance(report.value, int):
+            return 0
+        return (payload.epoch or 0) if state is None else state.epoch_of(report.value, payload)
 
     def unusual_heartbeats(self, beats: Iterable[Heartbeat], now: float) -> Iterator[Heartbeat]:
         """Take the heartbeats that decide nothing; yield the others, to be observed at once."""

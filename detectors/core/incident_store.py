@@ -413,13 +413,16 @@ class IncidentStore:
 
     # --- jobs that come and go ---
 
-    def submitted_again(self, state: JobState, now: float) -> list[Decision]:
-        """Follow a job that was submitted again: what was open is about an earlier submission.
+    def submitted_again(self, state: JobState, how: str, now: float) -> list[Decision]:
+        """Follow a job that counts its attempts again: what was open is about an earlier start.
 
-        Its attempts count from 1 again. An incident about a machine stays open until the job steps.
+        An incident about a machine stays open until the job steps.
+
+        Args:
+            how: `submitted`, or `started` for a new epoch of the same submission.
         """
         self.unsaved |= self.recovery.forget(state.name)
-        reason = f"{state.name} was submitted again"
+        reason = f"{state.name} was {how} again"
         return self.leave_job([*self.open.values()], state.name, reason, state.attempt - 1, now)
 
     def started_on_faulty(self, state: JobState, now: float) -> list[Decision]:

@@ -19,6 +19,7 @@ import msgspec
 
 from detectors.core.engine_memory import KnownJob
 from detectors.core.exit_keys import ExitKeys
+from detectors.core.job_starts import DescribedStart, follows_an_end, has_later_fence
 from detectors.core.table_shares import eviction_candidates
 from detectors.core.topology import Topology, topology_of
 from detectors.core.window import NEVER, Median
@@ -51,6 +52,8 @@ ATTEMPT_MAX = 1_000_000
 LAUNCHES_MAX = 8
 #: So long after one rank has started over, the others may still report their last steps before.
 STARTING_OVER_SECONDS = 60.0
+#: Sources that read steps from a log or a page of metrics, possibly after the rank has ended.
+INDIRECT_SOURCES: Final = frozenset({"logs", "trainer"})
 #: Jobs kept at once; ended ones are dropped first.
 JOBS_MAX = 1024
 
@@ -275,6 +278,9 @@ class JobState:
         #: Submission to which the attempt belongs; empty: unknown. And those before it.
         self.launch = job.launch
         self.old_launches: tuple[str, ...] = ()
+        #: How often it has begun to count its attempts again; see `job_starts`.
+        self.epoch = 0
+        self.described = DescribedStart()
         #: Number of the user that it runs as; None: unknown.
         self.user: int | None = None
         self.set_members(job)
@@ -362,6 +368,7 @@ class JobState:
             shared.attempt in (None, self.attempt)
             and shared.launch in (None, self.launch)
             and not self.behind
+            and (not self.exits or self.exits.keys().isdisjoint(ranks))
             and min(ranks) >= 0
             and max(ranks) < self.size
             and max(map(self.rank_step.__getitem__, ranks)) <= steps.step <= self.step
@@ -409,10 +416,21 @@ class JobState:
             return False
         return not self.is_old_launch(launch)
 
+    def epoch_of(self, attempt: int, payload: JobPayload) -> int:
+        """Return the epoch that a report of this job's ranks belongs to."""
+        if payload.epoch is not None:
+            return payload.epoch
+        if self.over or attempt > self.attempt or (payload.launch or "") not in ("", self.launch):
+            return self.epoch
+        outcome = self.outcome if self.has_no_ranks else None
+        is_again = has_later_fence(self.described, attempt, payload)
+        return self.epoch + (is_again or follows_an_end(self.described, outcome, attempt, payload))
+
     def begin_launch(self, launch: str, attempt: int, now: float) -> None:
         """Begin a submission: its attempts count from 1 again, and its pace may differ."""
         self.old_launches = (*self.old_launches, self.launch)[-LAUNCHES_MAX:]
         self.launch = launch
+        self.described = DescribedStart()
         self.steps.clear()
         self.begin(attempt, now)
 
@@ -610,11 +628,19 @@ class ClusterState:
         if old is not None and launch != old.launch and old.is_old_launch(launch):
             self.count("old submission")
             return None
+        epoch = (
+            (payload.epoch or 0) if old is None or payload.over else old.epoch_of(attempt, payload)
+        )
         # A job that is started again after its end may count its attempts from 1 again.
         over = old is not None and (
-            old.is_new_launch(launch) or (old.ended and old.planned in ("", "end"))
+            old.is_new_launch(launch)
+            or epoch > old.epoch
+            or (old.ended and old.planned in ("", "end"))
         )
-        if old is not None and attempt < old.attempt and not over:
+        is_earlier = old is not None and (
+            attempt < old.attempt or (epoch < old.epoch and not payload.over)
+        )
+        if is_earlier and not over:
             self.count("old attempt")
             return None
         if payload.over:
@@ -650,6 +676,9 @@ class ClusterState:
                 self._attempt_began(old.name, False)
             elif (old.job.launcher, old.job.spares) != (job.launcher, job.spares):
                 old.job = job
+        old.epoch = epoch
+        if payload.launcher:
+            old.described = DescribedStart(attempt, payload.fence or old.described.fence)
         if payload.user is not None:
             old.user = payload.user
         self._index_jobs()
@@ -702,7 +731,9 @@ class ClusterState:
         if other_launch and state.is_new_launch(payload.launch):
             self._begin_launch(state, str(payload.launch), attempt or 1, now)
         elif attempt is not None and attempt != state.attempt:
-            if not state.attempt < attempt <= ATTEMPT_MAX:
+            # An earlier epoch may have had attempts with higher numbers.
+            is_late = state.epoch > 0 and observed_t(signal, payload, now) < state.began_t
+            if is_late or not state.attempt < attempt <= ATTEMPT_MAX:
                 self.count("old attempt")
                 return None
             state.begin(attempt, now)
@@ -717,6 +748,8 @@ class ClusterState:
             return None
         step = int(value)
         rank = signal.rank
+        if state.exits and signal.source not in INDIRECT_SOURCES:
+            self._withdraw_exits(state, signal, payload, step, now)
         if rank is not None and (state.behind or step < state.rank_step[rank]):
             if state.is_behind(rank, now) and 0 <= state.behind[rank] <= step:
                 return None
@@ -741,6 +774,25 @@ class ClusterState:
                 seconds = payload.pace_s or seconds + (payload.data_s or 0.0)
             self._advance(state, step, finished, began, seconds, now)
         return state
+
+    def _withdraw_exits(
+        self, state: JobState, signal: Signal, payload: StepPayload, step: int, now: float
+    ) -> None:
+        """Take ranks for alive that have begun a step after their exit was reported.
+
+        Another process was taken for the rank, or it was started again without a new attempt.
+        """
+        began = observed_t(signal, payload, now) - (payload.age_s or 0.0) - (payload.step_s or 0.0)
+        own = state.node_ranks.get(signal.node or "", ()) if signal.rank is None else (signal.rank,)
+        alive = [rank for rank in own if rank in state.exits and began > state.exits[rank][1]]
+        if not alive or state.over:
+            return
+        if state.ended or state.outcome is not None or step < state.rank_step[alive[0]]:
+            state.begin(state.attempt, now)
+            self._attempt_began(state.name, False)
+            return
+        for rank in alive:
+            del state.exits[rank]
 
     def _advance(
         self,

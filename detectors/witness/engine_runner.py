@@ -63,6 +63,8 @@ class EngineLike(Protocol):
 
     def observe(self, signal: Signal, now: float) -> list[Decision]: ...
 
+    def epoch_of(self, report: Signal) -> int: ...
+
     def unusual_heartbeats(self, beats: list[Heartbeat], now: float) -> Iterator[Heartbeat]: ...
 
     def observe_ranks(self, ranks: NodeRanks, now: float) -> list[Decision]: ...
@@ -122,6 +124,8 @@ class EngineRunner:
         self._assembler = JobAssembler()
         self._precedence = LauncherPrecedence(fleet.jobs)
         self._job_signals: dict[str, Signal] = {}
+        #: Job -> its epoch, unless that is 0; see `detectors.core.job_starts`.
+        self._epochs: dict[str, int] = {}
         #: Job -> the nodes that have sent its description in `_job_signals`.
         self._describers: dict[str, set[str | None]] = {}
         #: What must be written to the ledger.
@@ -203,7 +207,7 @@ class EngineRunner:
             other = in_ledger.get(name)
             if other is not None and other.data.get("over"):
                 self.store.forget_job(name)
-            elif other is None or is_later_start(_start_of(job), _start_of(other)):
+            elif other is None or _is_later(job, other):
                 self.observe(msgspec.structs.replace(job, t=self._clock.monotonic()))
 
     # --- input ---
@@ -215,6 +219,8 @@ class EngineRunner:
         if signal.kind == "job":
             with self.surviving("job"):
                 whole = self._typed(signal)
+                if whole is not None:
+                    whole = self._with_epoch(whole)
                 if whole is not None and "members" in whole.data:
                     whole = self._whole_of(whole)
                 if whole is not None and not self._is_echo(whole):
@@ -341,6 +347,17 @@ class EngineRunner:
 
     # --- jobs ---
 
+    def _with_epoch(self, report: Signal) -> Signal:
+        """Add the job's epoch to a report. The council and other witnesses cannot always tell."""
+        job = str(report.job)
+        if (epoch := self._engine.epoch_of(report)) > self._epochs.get(job, 0):
+            self._epochs[job] = epoch
+            self._assembler.forget(job)
+            self._precedence.forget(job)
+        if job not in self._epochs or "epoch" in report.data:
+            return report
+        return msgspec.structs.replace(report, data={**report.data, "epoch": self._epochs[job]})
+
     def _whole_of(self, part: Signal) -> Signal | None:
         """Return the description that follows from a node's report of its own ranks, if any."""
         if part.source == "launcher":  # it only agrees to the description that its deputies send
@@ -377,9 +394,11 @@ class EngineRunner:
         if known is None and len(self._job_signals) >= JOBS_MAX:
             reporters = {name: one.node for name, one in self._job_signals.items()}
             self.forget_job(eviction_candidates(reporters)[0])
-        if known is not None and is_earlier_start((launch, attempt), (known.launch, known.attempt)):
-            return
         before = self._job_signals.get(signal.job)
+        epochs = _epochs_after(signal, before)
+        is_earlier = known and is_earlier_start((launch, attempt), (known.launch, known.attempt))
+        if epochs < 0 or (is_earlier and not epochs):
+            return
         if before is None or _description(before) != _description(signal):
             self._new_jobs[signal.job] = signal
             if self.store is not None:
@@ -400,7 +419,8 @@ class EngineRunner:
         known = self.jobs.get(job.job or "")
         if known is not None and isinstance(job.value, int):
             start = (str(job.data.get("launch") or ""), job.value)
-            if not is_later_start(start, (known.launch, known.attempt)):
+            epochs = _epochs_after(job, self._job_signals.get(known.job))
+            if epochs < 0 or not (epochs or is_later_start(start, (known.launch, known.attempt))):
                 return
         self.observe(msgspec.structs.replace(job, t=self._clock.monotonic()))
         self._new_jobs.pop(job.job or "", None)
@@ -424,6 +444,7 @@ class EngineRunner:
         self._observe(over, now)
         self.jobs.pop(job, None)
         self._job_signals.pop(job, None)
+        self._epochs.pop(job, None)
         self._new_jobs.pop(job, None)
         self._describers.pop(job, None)
         self._journal.job_known(job, None)
@@ -535,6 +556,18 @@ def urgency(vote: Vote | WitnessView) -> int:
 def _description(job: Signal) -> tuple[object, ...]:
     """Return what a `job` signal says, without when it was made."""
     return job.value, job.source, {**job.data, "observed_s": None}
+
+
+def _epochs_after(job: Signal, other: Signal | None) -> int:
+    """Return by how many epochs one description follows another of the same submission."""
+    if other is None or _start_of(job)[0] != _start_of(other)[0]:
+        return 0
+    return int(job.data.get("epoch") or 0) - int(other.data.get("epoch") or 0)
+
+
+def _is_later(job: Signal, other: Signal) -> bool:
+    epochs = _epochs_after(job, other)
+    return epochs > 0 if epochs else is_later_start(_start_of(job), _start_of(other))
 
 
 def _start_of(job: Signal) -> tuple[str, int]:

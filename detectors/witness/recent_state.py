@@ -99,6 +99,7 @@ class JobHistory:
 
     Attributes:
         source: who described the job: `site` (the configuration), else the signal's source.
+        epoch: how often it has begun to count its attempts again.
         timeouts: node -> time-outs of collectives that its ranks reported.
         shed: number of points that were thinned out.
         exits: rank -> exit code in this attempt.
@@ -115,6 +116,7 @@ class JobHistory:
     slots: tuple[tuple[str, int], ...] = ()
     spares: tuple[str, ...] = ()
     source: str = "site"
+    epoch: int = 0
     phase: str | None = None
     step: int = -1
     points: list[StepPoint] = field(default_factory=list)
@@ -472,7 +474,10 @@ class RecentState:
         if not isinstance(attempt, int):
             return True
         # A job that ended and is started again may count its attempts from the beginning.
-        started_again = history.ended_t is not None and signal.kind == "job"
+        epoch = int(signal.data.get("epoch") or 0) if signal.kind == "job" else 0
+        has_ended = history.ended_t is not None and signal.kind == "job"
+        started_again = has_ended or epoch > history.epoch
+        history.epoch = max(history.epoch, epoch)
         start = (str(signal.data.get("launch") or ""), attempt)
         known = (history.launch, history.attempt)
         if start == known and not started_again:

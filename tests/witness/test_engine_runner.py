@@ -11,9 +11,12 @@ import pytest
 from support.votes import make_vote
 from witness_doubles import FLEET, FakeEngine
 
+from detectors.core.council import Council
+from detectors.core.engine import Engine
 from detectors.ledger.sqlite import SqliteLedger
 from detectors.witness.engine_runner import EngineRunner
 from detectors.witness.local_state.journal import Journal, Ring
+from outrider.config.policy import Policy
 from outrider.incidents import CopyRequest, ProbeRequest, Vote
 from outrider.signals import Signal
 from outrider.system.clock import ManualClock
@@ -151,3 +154,40 @@ def test_any_node_of_a_listed_job_can_count_its_restart(runner: EngineRunner) ->
     assert report("n1", 1, slots=[["n1", 0], ["n2", 0]]) == (1, ["n1", "n2"])
     assert report("n3", 2, base=2, **part) == (1, ["n1", "n2"])  # requeued: the nodes may be others
     assert report("n1", 2, base=2, slots=[["n1", 0], ["n3", 0]]) == (2, ["n1", "n3"])
+
+
+@pytest.mark.parametrize("source", ["launcher", "agent"])
+async def test_a_job_that_is_resumed_under_a_lower_attempt_reaches_all_witnesses(
+    ledger: SqliteLedger, journal: Journal, clock: ManualClock, source: str
+) -> None:
+    """Without snapshots a job has no fence, so only a witness that saw its end can tell."""
+
+    def witness(name: str) -> EngineRunner:
+        engine = Engine(FLEET, Policy(), name, ("w1", "w2"))
+        return EngineRunner(engine, FLEET, ledger, journal, clock, (9471, 9479))
+
+    def description(attempt: int) -> Signal:
+        whole = {"slots": [["n1", 0]], "launcher": True}
+        data = whole if source == "launcher" else {"members": [[0, 0]], "world": 1}
+        data |= {"launch": "uid", "attempt": attempt}
+        return Signal(
+            t=1.0, kind="job", job="j2", node="n1", value=attempt, source=source, data=data
+        )
+
+    present, absent = witness("w1"), witness("w2")
+    council = Council(FLEET, Policy(), ("w1", "w2"))
+
+    async def share() -> None:
+        await ledger.changed(0.0)
+        await settle(present, ledger)
+        (control,) = await ledger.controls(0)
+        absent.restore_job(control.job)
+        council.observe(control.job, 1.0)
+
+    present.observe(description(3))
+    await share()
+    stopped = {"launch": "uid", "attempt": 3}
+    present.observe(Signal(t=1.0, kind="process_exit", job="j2", rank=0, value=143, data=stopped))
+    present.observe(description(1))
+    await share()
+    assert [one.jobs["j2"].attempt for one in (present, absent, council.cluster)] == [1, 1, 1]

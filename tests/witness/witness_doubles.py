@@ -56,6 +56,9 @@ class FakeEngine:
         answers, self.answers = self.answers, []
         return answers
 
+    def epoch_of(self, report: Signal) -> int:
+        return 0
+
     def unusual_heartbeats(self, beats: list[Heartbeat], now: float):
         return iter(beats)
 

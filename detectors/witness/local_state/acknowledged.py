@@ -194,8 +194,10 @@ class AcknowledgedStore:
         """Keep where the ranks of a job are, and forget signals that may be of another attempt."""
         line = self._lines.get(f"job {signal.job}")
         if line is None or line.job is None or _job_state(line.job) != _job_state(signal):
+            before = line.job.data.get("epoch") if line is not None and line.job else None
+            is_new_epoch = before != signal.data.get("epoch")
             for key, one in list(self._of_job.get(signal.job, {}).items()):
-                if one.data.get("attempt") != signal.value:
+                if is_new_epoch or one.data.get("attempt") != signal.value:
                     self._delete(key)
             # An Xid from before this start would be taken for a fault of it. Its vote stays.
             nodes = {
@@ -359,7 +361,7 @@ def _seconds(signal: Signal, name: str, default: float) -> float:
 
 def _job_state(signal: Signal) -> tuple[object, ...]:
     """Return what all ranks or nodes of a job say alike in one kind of signal."""
-    return (signal.value, *map(signal.data.get, ("launch", "attempt", "fence")))
+    return (signal.value, *map(signal.data.get, ("launch", "epoch", "attempt", "fence")))
 
 
 def _is_reported_once(vote: Vote) -> bool:

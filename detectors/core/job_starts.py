@@ -1,0 +1,34 @@
+"""Recognize a job that was started again and counts its attempts from an earlier number.
+
+A Kubernetes Job that is suspended and resumed keeps its submission, and its new pods know nothing
+of the attempts before. Each such start begins a new *epoch*; attempts are ordered within one.
+"""
+
+from dataclasses import dataclass
+
+from outrider.incidents import StopKind
+from outrider.signals import JobPayload
+
+
+@dataclass(frozen=True, slots=True)
+class DescribedStart:
+    """The attempt that a launcher described last, and its fence; 0: it has none."""
+
+    attempt: int = 0
+    fence: int = 0
+
+
+def has_later_fence(described: DescribedStart, attempt: int, payload: JobPayload) -> bool:
+    """Return whether an attempt's number is used again: each start raises the job's fence."""
+    return attempt <= described.attempt and payload.fence > described.fence
+
+
+def follows_an_end(
+    described: DescribedStart, outcome: StopKind | None, attempt: int, payload: JobPayload
+) -> bool:
+    """Return whether a report is of new ranks, after all known ones have ended with `outcome`."""
+    if payload.fence and payload.fence == described.fence:
+        return False  # a launcher repeats its description for an agent that was restarted
+    if outcome == "dead":  # its launcher may be waiting for an order, or torchrun restarts it
+        return payload.launcher and attempt < described.attempt
+    return outcome in ("stopped", "cancelled")
