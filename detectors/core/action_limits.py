@@ -153,7 +153,7 @@ class Guard:
                 back: drained nodes still work, so they cannot be why the job has failed.
             commanded: an operator asked for it. Brakes and limits are for automatic actions.
         """
-        if self.paused:
+        if self.paused and action != "snapshot":  # it changes nothing, and cannot be made up for
             return "paused: an operator stopped all actions"
         mode = self.mode(fault, jobs, nodes)
         if mode == "observe":

@@ -322,3 +322,14 @@ def test_the_state_of_version_2_says_what_became_of_a_restart(mode: str, code: s
     new_leader(cluster, state | {"version": 2})
     cluster.run(190)
     assert carried(cluster).reason_code == code
+
+
+def test_a_fault_during_a_pause_gets_its_snapshot_and_nothing_else() -> None:
+    cluster = running()
+    cluster.command("pause")
+    cluster.signal("xid", node="n2", gpu=0, value=79)
+    cluster.run(2)
+    assert [one.action for one in cluster.actions() if one.refused is None] == ["snapshot"]
+    cluster.command("resume")
+    cluster.run(2)
+    assert cluster.actions()[-1].action == "restart" and cluster.actions()[-1].refused is None
