@@ -8,6 +8,7 @@ import contextlib
 import os
 import shutil
 import tempfile
+import time
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -18,11 +19,13 @@ from alerts.schedulers.base import Done, SchedulerError
 from alerts.schedulers.node_reports import ReportReader, read_slurm
 from alerts.schedulers.slurm import SlurmScheduler
 from alerts.schedulers.slurm_api import RestApi, make_api
+from alerts.schedulers.slurm_suspensions import suspension_signal
 from alerts.webhook_schema import Data
 from drills.harness.deliveries import until
 from drills.harness.slurm import SlurmCluster, slurm_major_version
 from outrider.config.targets import SlurmTarget
 from outrider.incidents import Replace
+from outrider.protocol.wire import Order
 
 pytestmark = pytest.mark.real
 
@@ -497,3 +500,28 @@ async def test_a_job_runs_again_within_one_block(
         assert (done.status, list(done.detail.nodes)) == ("done", places(tmp_path, 2))
         allowed = {"gpu4", "gpu6"} if has_room else {"gpu0", "gpu1", "gpu2", "gpu3"}
         assert set(done.detail.nodes) <= allowed
+
+
+async def test_a_suspended_job_is_reported_and_not_requeued(
+    slurm: SlurmCluster, scheduler: SlurmScheduler, tmp_path: Path
+) -> None:
+    number = int(slurm.sbatch("-N1", "--requeue", f"--output={tmp_path}/log", "--wrap=sleep 300"))
+    api = scheduler._api
+    question = Order(number=1, id="q", order="copy", job="j1", launch=str(number))
+
+    async def answer() -> str | None:
+        signal = suspension_signal(question, await api.job(number), "slurm", 0.0, time.time())
+        return signal and signal.value
+
+    try:
+        await until((tmp_path / "log").exists, 90)
+        assert await answer() is None
+        await api.command("suspend", str(number))
+        assert await answer() == "suspended"
+        with pytest.raises(SchedulerError, match="is suspended"):
+            await scheduler.restart(order(5, job="j1", launch=str(number), attempt=1))
+        await api.command("resume", str(number))
+        assert await answer() == "resumed"
+        assert (await api.job(number)).restarts == 0
+    finally:
+        _cancel(slurm, str(number))
