@@ -524,4 +524,4 @@ async def test_a_suspended_job_is_reported_and_not_requeued(
         assert await answer() == "resumed"
         assert (await api.job(number)).restarts == 0
     finally:
-        _cancel(slurm, str(number))
+        _cancel(slurm, number)
