@@ -16,10 +16,10 @@ README = Path(__file__).parents[2] / "README.md"
 #: One machine in namespaces of its own plays all hosts; `ssh` changes to a host's home folder.
 HOSTS = """
 ip link set lo up
-ip address add 192.0.2.0/24 dev lo
+ip address add 198.51.100.0/24 dev lo
 for folder in /run /dev/shm /var/lib; do mount -t tmpfs none $folder; done
-(echo 127.0.0.1 localhost; echo 192.0.2.100 head) > hosts
-for number in $(seq -w 16); do echo "192.0.2.${number#0} gpu$number"; done >> hosts
+(echo 127.0.0.1 localhost; echo 198.51.100.100 head) > hosts
+for number in $(seq -w 16); do echo "198.51.100.${number#0} gpu$number"; done >> hosts
 mount --bind hosts /etc/hosts
 hostname head
 mkdir head gpu01
@@ -49,4 +49,4 @@ def test_each_command_succeeds(tmp_path: Path) -> None:
         check=False,
     )
     assert done.returncode == 0, done.stdout + done.stderr
-    assert re.search(r"ok +node +gpu01 at 192\.0\.2\.1\n", done.stdout)
+    assert re.search(r"ok +node +gpu01 at 198\.51\.100\.1\n", done.stdout)
