@@ -32,7 +32,7 @@ from outrider.incidents import (
     taken_out,
     vote_key,
 )
-from outrider.signals import Subject
+from outrider.signals import NO_SERIES, Subject
 
 #: Incidents kept; the oldest closed ones are dropped first.
 INCIDENTS_MAX = 4_000
@@ -269,6 +269,7 @@ class IncidentStore:
             rule is not None
             and rule.response is not None
             and RESPONSES.index(incident.response) > RESPONSES.index("watch")
+            and not (vote.reason_code == NO_SERIES and rule.response in ("drain", "restart"))
         ):
             incident.response = rule.response
         if incident.id in self.open:

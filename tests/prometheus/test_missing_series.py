@@ -15,7 +15,7 @@ from detectors.prometheus.answers import Series
 from detectors.prometheus.node_signals import NodeSignals
 from detectors.replay.runner import Replay
 from detectors.witness.prometheus_watch import PrometheusWatch
-from outrider.config.policy import Policy
+from outrider.config.policy import FaultRule, Policy
 from outrider.config.prometheus import PrometheusSection
 from outrider.fleet import Fleet, Job, Node
 from outrider.incidents import Action, IncidentChange
@@ -50,8 +50,8 @@ def between(one: Series, start: float, end: float) -> Series:
 class Site:
     """A witness in mode `act`."""
 
-    def __init__(self) -> None:
-        self._replay = Replay(FLEET, Policy(mode="act"))
+    def __init__(self, faults: dict[str, FaultRule] | None = None) -> None:
+        self._replay = Replay(FLEET, Policy(mode="act", faults=faults or {}))
         self._decisions: list[IncidentChange | Action] = []
 
     def observe(self, signal: Signal) -> None:
@@ -127,6 +127,15 @@ def test_an_xid_that_is_back_after_a_long_absence_pages_and_no_more() -> None:
     site = Site().watch([*gpus(0, 1, 2, 3), gpu(0, (0, 600), (2400, END), name=XID, value=79)])
     assert site.faults() == {("gpu.fallen_off_bus", "page")}
     assert not site.takes_out()
+
+
+@pytest.mark.parametrize("response", ["drain", "restart"])
+def test_a_policy_does_not_make_an_action_of_a_missing_series(response: str) -> None:
+    faults = dict.fromkeys(("gpu.missing", "gpu.fallen_off_bus"), FaultRule(response=response))
+    hidden_xid = gpu(0, (0, 600), (2400, END), name=XID, value=79)
+    for store in ([*gpus(0, 1, 2), gpu(3, (0, 900))], [*gpus(0, 1, 2, 3), hidden_xid]):
+        site = Site(faults).watch(store)
+        assert site.faults() and not site.takes_out()
 
 
 @pytest.mark.parametrize("xid_t", [900, 1500])
