@@ -21,6 +21,9 @@ DUMP_PIPE = "TORCH_NCCL_DEBUG_INFO_PIPE_FILE"
 DUMP_FILES = ("TORCH_FR_DUMP_TEMP_FILE", "TORCH_NCCL_DEBUG_INFO_TEMP_FILE")
 #: Where NCCL's RAS listens.
 RAS_ADDRESS = "NCCL_RAS_ADDR"
+#: Variables by which schedulers and launchers number the processes that they start. A process
+#: without one of them is never taken for a rank.
+RANK_VARIABLES = frozenset({"RANK", "SLURM_PROCID", "SLURM_LOCALID", "JOB_COMPLETION_INDEX"})
 #: A larger world size means a broken environment.
 WORLD_MAX = 200_000
 #: torchrun's run id for a job without a name (static rendezvous).

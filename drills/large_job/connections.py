@@ -14,6 +14,7 @@ from collectors.agent import transport
 from collectors.agent.spool import Spool
 from collectors.agent.transport import Headers
 from outrider.config.witness import Member
+from outrider.launcher.handshake import ClientHandshake, Session
 from outrider.launcher.messages import FromLauncher, ToLauncher, decode_to_launcher, encode
 from outrider.protocol.wire import FORMAT_HEADER, Order, decode_orders
 
@@ -232,28 +233,39 @@ class OrderConnection(_WitnessConnection):
 
 
 class CoordinatorConnection(Connection):
-    """A launcher's connection to the coordinator."""
+    """A launcher's connection to the coordinator. `credentials`: the job's name and secret."""
 
     def __init__(
         self,
         source: str,
         target: tuple[str, int],
+        credentials: tuple[str, bytes],
         counts: Counter[str],
         introduce: Callable[[], None],
         on_message: Callable[[ToLauncher], None],
     ) -> None:
         super().__init__(source, target, "coordinator", counts)
+        self._job, self._secret = credentials
         self._introduce = introduce
         self._on_message = on_message
+        self._session: Session | None = None
 
     def send(self, message: FromLauncher) -> None:
-        """Send a message."""
-        self._write(encode(message))
+        """Send a message, unless the handshake is still under way."""
+        if self._session is not None:
+            self._write(self._session.sign(encode(message)))
 
     def _begin(self) -> None:
-        self._introduce()
+        self._session = None
+        self._handshake = ClientHandshake(self._job, [self._secret])
+        self._write(self._handshake.hello)
 
     def _read(self) -> None:
         *lines, self._received = self._received.split(b"\n")
-        for line in filter(None, lines):
-            self._on_message(decode_to_launcher(line))
+        for line in lines:
+            if self._session is None:
+                proof, self._session = self._handshake.finish(line)
+                self._write(proof)
+                self._introduce()
+            elif message := self._session.verify(line + b"\n").strip():
+                self._on_message(decode_to_launcher(message))

@@ -62,6 +62,7 @@ class Surroundings:
     folder: Path
     members: tuple[Member, ...]
     coordinator: tuple[str, int]
+    secret: bytes
     loop: EventLoop
     table: SlotTable
     partner: PartnerCopies
@@ -148,7 +149,12 @@ class LargeJobNode:
             poll = (self.name, section.order_wait_seconds)
             self._polls.append(OrderConnection(*link, poll, self._on_order))
         self.launcher = CoordinatorConnection(
-            self.address, around.coordinator, around.counts, self._join, self._on_message
+            self.address,
+            around.coordinator,
+            (JOB, around.secret),
+            around.counts,
+            self._join,
+            self._on_message,
         )
 
     @property

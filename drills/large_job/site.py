@@ -49,7 +49,7 @@ from drills.large_job.healthy import GPUS, READINGS, REPETITIONS, leaves
 from drills.large_job.node import JOB, LargeJobNode, Surroundings
 from drills.large_job.receiver import receiver
 from outrider.config.ledger import LedgerSection
-from outrider.config.security import SecuritySection
+from outrider.config.security import SecuritySection, replace_secret
 from outrider.protocol.credentials import AgentCredential
 from outrider.system.linux import die_with_parent
 
@@ -111,6 +111,7 @@ class LargeSite:
             folder=folder / "spool",
             members=self.members,
             coordinator=self._endpoint,
+            secret=os.urandom(32),
             loop=EventLoop(print),
             table=SlotTable(folder / "slots", "", 0),
             partner=PartnerCopies(settings, lambda _: None),
@@ -244,6 +245,9 @@ class LargeSite:
         path = self.folder / "agent.sock"
         server = await asyncio.start_unix_server(first.serve_launcher, path, limit=1 << 22)
         self._stack.callback(server.close)
+        secret_file = self.folder / "launcher-secret"
+        replace_secret(secret_file, self.around.secret.hex())
+        self._stack.callback(secret_file.unlink)
         options = (
             f"run --nnodes {len(self.nodes)} --spares {SPARES} --nproc-per-node {GPUS}"
             f" --rdzv-endpoint {self._endpoint[0]}:{self._endpoint[1]} --preload none"
@@ -253,6 +257,7 @@ class LargeSite:
             "coordinator",
             *("sh", "-c", 'ulimit -Sn 1024 && exec "$@"', "sh", *OUTRIDER, *options.split()),
             OUTRIDER_JOB=JOB,
+            OUTRIDER_SECRET_FILE=str(secret_file),
             OUTRIDER_AGENT=str(path),
         )
         end = partial(self._processes.end, "coordinator", seconds=END_SECONDS)

@@ -24,7 +24,15 @@ import click
 
 from outrider.errors import InputError
 from outrider.launcher.agent_link import default_socket
-from outrider.rank_environment import first_attempt_in, job_name, launch_of, number_of, start_of
+from outrider.launcher.job_secrets import AUTO, NONE, SECRET_VARIABLE
+from outrider.rank_environment import (
+    RANK_VARIABLES,
+    first_attempt_in,
+    job_name,
+    launch_of,
+    number_of,
+    start_of,
+)
 from outrider.system.linux import die_with_parent
 
 if TYPE_CHECKING:
@@ -77,8 +85,7 @@ def watched_site(say: Callable[[str], None], log_dir: Path | None = None) -> Ite
         folder = Path(name).resolve()
         agent = folder / socket.gethostname() / "agent.sock"
         log = folder / "up.log"
-        # With these variables the agent would take the site's own processes for ranks.
-        left_out = ("OUTRIDER_CONFIG", "SLURM_", "JOB_COMPLETION_INDEX", "RANK")
+        left_out = ("OUTRIDER_CONFIG", "SLURM_")
         environment = {
             key: text for key, text in os.environ.items() if not key.startswith(left_out)
         }
@@ -171,6 +178,7 @@ class Arguments(TypedDict):
     master_port: int | None
     node_rank: int | None
     local_addr: str | None
+    secret_file: str | None
     standalone: bool
     node: str | None
     preload: str
@@ -218,6 +226,14 @@ class Arguments(TypedDict):
 @_option("--master-port", type=click.IntRange(0, 65535), help="Port that goes with --master-addr.")
 @_option("--node-rank", type=click.IntRange(0), help="Position of this node. Default: from Slurm.")
 @_option("--local-addr", help="Address of this node for the others.")
+@click.option(
+    "--secret-file",
+    envvar=SECRET_VARIABLE,
+    metavar="FILE|auto|none",
+    help=f"The secret that the launchers prove to each other. Default: ${SECRET_VARIABLE}, else "
+    "auto: from the snapshot folder, the site or the home folder. With none, anyone can join or "
+    "restart the job.",
+)
 @_option("--standalone", is_flag=True, help="This node alone.")
 @_option("--node", help="Name of this node, if several launchers run on one host.")
 @_option(
@@ -267,7 +283,12 @@ def run(**given: Any) -> int:
     def say(text: str) -> None:
         click.echo(f"outrider: {text}", err=True)
 
-    options = make_options(cast(Arguments, given), dict(os.environ))
+    environment = dict(os.environ)
+    # Every program that this process starts would inherit them, and look like a rank to the agent.
+    # The ranks get them back as `task_variables`.
+    for name in RANK_VARIABLES:
+        os.environ.pop(name, None)
+    options = make_options(cast(Arguments, given), environment)
     if not given["watch"] or _listens(options.agent):
         return _run(options, say)
     if options.plan.nodes_max > 1 or given["spares"]:
@@ -337,6 +358,7 @@ def make_options(given: Arguments, environment: dict[str, str]) -> "LaunchOption
     join = tuple(parts.parse_endpoint(one, "--join") for one in given["join"].split(",") if one)
     shown = given["local_ranks_filter"]
     preload = _preload(given["preload"], kind, given["script"])
+    secret_file, secrets = _given_secrets(given["secret_file"] or "")
     if endpoint and not join:
         parts.wait_for_name(
             endpoint[0], NAME_SECONDS, lambda text: click.echo(f"outrider: {text}", err=True)
@@ -363,7 +385,19 @@ def make_options(given: Arguments, environment: dict[str, str]) -> "LaunchOption
         status_file=given["status_file"],
         shown=_local_ranks(shown, given["redirects"] if given["tee"] == "0" else "0"),
         environment=own,
+        secret_file=secret_file,
+        given_secrets=secrets,
+        task_variables={name: environment[name] for name in RANK_VARIABLES & environment.keys()},
     )
+
+
+def _given_secrets(setting: str) -> tuple[str, tuple[bytes, ...]]:
+    """Return `--secret-file` as a spare can use it, and the file's content. Raises InputError."""
+    if setting in ("", AUTO, NONE):
+        return setting, ()
+    from outrider.config.security import read_secrets
+
+    return os.path.abspath(setting), tuple(map(bytes.fromhex, read_secrets(Path(setting))))
 
 
 def _endpoint(

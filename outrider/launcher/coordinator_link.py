@@ -6,6 +6,9 @@ of the deputies, in the order of the last layout, takes over.
 A launcher that starts late, on a repaired node or in a new pod, knows only the job's endpoint. So a
 launcher that took over writes its address into the job's folder of snapshots, which all nodes
 share. The file is a hint: it counts only while a coordinator answers there.
+
+Every connection is a `Channel`, so both sides have proved a secret of the job before a message
+counts. A launcher that is alone does not listen.
 """
 
 import asyncio
@@ -20,7 +23,15 @@ from typing import Final, TypeVar
 
 import msgspec
 
+from outrider.launcher.channel import Channel
 from outrider.launcher.coordinator import Coordinator, Phase
+from outrider.launcher.handshake import (
+    AuthenticationError,
+    NoCommonSecretError,
+    OtherJobError,
+    OtherProtocolError,
+)
+from outrider.launcher.job_secrets import NONE, SECRET_VARIABLE, JobSecrets, default_sources
 from outrider.launcher.launch_plan import LaunchOptions, is_own_address, is_own_name, spare_script
 from outrider.launcher.messages import (
     Claim,
@@ -49,6 +60,9 @@ LINE_BYTES_MAX: Final = 8 << 20
 BACKLOG: Final = 8192
 #: Files that a coordinating launcher has open besides one for each other launcher.
 OWN_FILES: Final = 64
+#: Connections that may be in their handshake besides one for each launcher, and for how long.
+UNPROVEN_EXTRA: Final = 256
+UNPROVEN_SECONDS: Final = 10.0
 #: How often the coordinator looks at the time, and how often signs of life are sent, seconds.
 TICK_SECONDS: Final = 0.1
 PING_SECONDS: Final = 1.0
@@ -70,7 +84,7 @@ REQUEST_SECONDS: Final = 60.0
 REQUEST_WAITS_SECONDS: Final = (0.0, 2.0, 30.0, 120.0, 600.0)
 #: Launchers that a new spare asks whether they coordinate: the first in the order of takeovers.
 MEMBERS_NAMED: Final = 8
-#: A launcher that finds no coordinator says so after this time, seconds.
+#: A launcher that finds no coordinator, or none with its secret, says so after this time, seconds.
 PATIENCE_SECONDS: Final = 15.0
 #: Time for the last messages to leave, seconds.
 LAST_SECONDS: Final = 1.0
@@ -114,7 +128,7 @@ class SuccessorFile:
         return bool(await self._in_thread(write))
 
     async def find(self, own: Address) -> Address | None:
-        """Return where another launcher coordinates the job; None: nowhere, as far as is known."""
+        """Return where another launcher has announced itself; None: nowhere."""
 
         def read() -> _Entry:
             content = (job_folder(self._root, self._job) / "COORDINATOR").read_bytes()
@@ -123,7 +137,7 @@ class SuccessorFile:
         entry = await self._in_thread(read)
         if entry is None or entry.endpoint != self._endpoint or entry.coordinator == own:
             return None
-        return entry.coordinator if await send_once(entry.coordinator, Ping()) else None
+        return entry.coordinator
 
     async def _in_thread(self, work: Callable[[], _Result]) -> _Result | None:
         """Return a result, or None. A mount that hangs holds one thread, and not the exit."""
@@ -145,14 +159,22 @@ class SuccessorFile:
         return None
 
 
-async def send_once(launcher: Address, message: FromLauncher) -> bool:
+async def send_once(launcher: Address, message: FromLauncher, secrets: JobSecrets | None) -> bool:
     """Send one message to a launcher without joining it; return whether it coordinates."""
-    with contextlib.suppress(OSError, TimeoutError):
+    with contextlib.suppress(AuthenticationError):
+        return await _exchange(launcher, message, secrets)
+    return False
+
+
+async def _exchange(launcher: Address, message: FromLauncher, secrets: JobSecrets | None) -> bool:
+    """Do what `send_once` does, but raise AuthenticationError."""
+    with contextlib.suppress(OSError, TimeoutError, ValueError):
         async with asyncio.timeout(ANSWER_SECONDS):
-            reader, writer = await asyncio.open_connection(*launcher)
-            with contextlib.closing(writer):
-                writer.write(encode(message))
-                return await reader.read(1) == b"\n"
+            channel = Channel(*await asyncio.open_connection(*launcher), secrets)
+            with contextlib.closing(channel):
+                await channel.authenticate()
+                channel.send(encode(message))
+                return await channel.receive() == b"\n"
     return False
 
 
@@ -191,8 +213,12 @@ class CoordinatorLink:
         self._layout = Layout()
         self._slots: tuple[str, ...] = ()  # of the last attempt that ran
         self._coordinator: Coordinator | None = None
-        self._connections: dict[str, asyncio.StreamWriter] = {}
-        self._up: asyncio.StreamWriter | None = None  # to the coordinator on another node
+        self._secrets = _job_secrets(options)
+        self._connections: dict[str, Channel] = {}
+        self._unproven: dict[Channel, None] = {}  # in their handshake, the oldest first
+        self._files_max = 0
+        self._has_refused = False  # a launcher without a secret
+        self._up: Channel | None = None  # to the coordinator on another node
         self._prepared_attempt = 0  # the newest one whose fence is being raised
         self.port = 0
         self._first_server: asyncio.Server | None = None  # at the job's endpoint
@@ -210,45 +236,81 @@ class CoordinatorLink:
     async def open(self, node: str) -> bool:
         """Follow the job's coordinator, or be the first one. Return False if the job has ended."""
         self._node = node
-        _allow_connections(self._options.plan.nodes_max)
-        everywhere = "::" if ":" in self._options.address else "0.0.0.0"  # noqa: S104
+        options = self._options
+        if options.endpoint is None and not options.join:
+            self._coordinate()
+            self._spawn(self._tick())
+            return True
+        self._files_max = _allow_connections(options.plan.nodes_max)
+        if self._secrets is not None:
+            await self._secrets.load(ANSWER_SECONDS)
+        everywhere = "::" if ":" in options.address else "0.0.0.0"  # noqa: S104
         self._server = await self._listen(everywhere, 0)
         self.port = self._server.sockets[0].getsockname()[1]
-        options = self._options
-        target = await _coordinator_among(options.join)
+        target = await self._coordinator_among(options.join)
+        if self._secrets is None:
+            self._say("warning: this job has no secret: whoever reaches its ports can restart it")
         if options.snapshots and options.endpoint is not None:
             file = SuccessorFile(options.snapshots, options.plan.job, options.endpoint)
-            target = target or await file.find((options.address, self.port))
+            target = target or await self._find_successor(file)
             self._spawn(self._watch_successor(file))
         if target is None and options.join:
             return False
         if target is None:
             self._first_server = await self._listen_as_first()
         if self._first_server is not None:
-            self._coordinator = Coordinator(options.plan, self._node, time.monotonic())
-            self._introduce()
+            self._coordinate()
         elif target := target or options.endpoint:
             self._following = self._spawn(self._follow_coordinator(target))
         self._spawn(self._tick())
         return True
+
+    def _coordinate(self) -> None:
+        self._coordinator = Coordinator(self._options.plan, self._node, time.monotonic())
+        self._introduce()
+
+    async def _coordinator_among(self, launchers: tuple[Address, ...]) -> Address | None:
+        """Return the launcher that coordinates; one that is taking over is waited for."""
+        began = time.monotonic()
+        seconds = 2 * TAKEOVER_SECONDS
+        for launcher in itertools.cycle(launchers):
+            try:
+                if await _exchange(launcher, Ping(), self._secrets):
+                    return launcher
+            except NoCommonSecretError as error:  # the job runs, and a source may be slow
+                self._explain(launcher, error, time.monotonic() - began)
+                seconds = self._options.plan.node_seconds
+            except AuthenticationError:
+                # A spare's script has the job's setting, unless a launcher of an earlier release
+                # wrote it. Such a job has no secret.
+                if not self._options.secret_file and await send_once(launcher, Ping(), None):
+                    self._secrets = None
+                    return launcher
+            if time.monotonic() > began + seconds:
+                break
+            await asyncio.sleep(RETRY_SECONDS)
+        return None
+
+    async def _find_successor(self, file: SuccessorFile) -> Address | None:
+        """Return where another launcher coordinates the job; None: nowhere, as far as is known."""
+        target = await file.find((self._options.address, self.port))
+        return target if target and await send_once(target, Ping(), self._secrets) else None
 
     async def close(self) -> None:
         """Stop listening, and send what is left."""
         for server in (self._server, self._first_server):
             if server is not None:
                 server.close()
-        writers = [*self._connections.values(), *([self._up] if self._up else [])]
-        for writer in writers:
-            with contextlib.suppress(OSError, TimeoutError):
-                await asyncio.wait_for(writer.drain(), LAST_SECONDS)
-            writer.close()
+        for channel in [*self._connections.values(), *([self._up] if self._up else [])]:
+            await channel.flush(LAST_SECONDS)
+            channel.close()
 
     def send(self, message: FromLauncher) -> None:
         """Send a message to the coordinator."""
         if self._coordinator is not None:
             self._dispatch(self._coordinator.observe(self._node, message, time.monotonic()))
-        elif self._up is not None and not self._up.is_closing():
-            self._up.write(encode(message))
+        elif self._up is not None:
+            self._up.send(encode(message))
 
     def on_order(self, order: RestartOrder) -> None:
         """Pass the site's restart order on to the coordinator."""
@@ -282,20 +344,20 @@ class CoordinatorLink:
             cut_off = coordinator is not None and not coordinator.has_majority(time.monotonic())
             if cut_off or not self._layout.attempt:
                 announced = False
-                if (target := await file.find(own)) is not None:
+                if (target := await self._find_successor(file)) is not None:
                     self._follow_instead(target)
             elif coordinator is not None and self._first_server is None and not announced:
                 announced = await file.announce(own)
 
     def _follow_instead(self, target: Address) -> None:
         """Leave the present coordinator, or stop being it, for the one that the job has."""
-        if self._up is not None and self._up.get_extra_info("peername")[:2] == target:
+        if self._up is not None and self._up.peer == target:
             return
         self._say(f"the job is coordinated at {target[0]}:{target[1]}")
         self._coordinator = None
         self._layout = Layout()
-        for writer in self._connections.values():
-            writer.close()
+        for channel in self._connections.values():
+            channel.close()
         if self._first_server is not None:
             self._first_server.close()
             self._first_server = None
@@ -308,15 +370,14 @@ class CoordinatorLink:
             # A connection may be open when the launcher ends. Python 3.11 prints a traceback for
             # each handler that ends as cancelled.
             with contextlib.suppress(asyncio.CancelledError):
-                await self._serve(reader, writer)
+                await self._serve(Channel(reader, writer, self._secrets))
 
         return await asyncio.start_server(serve, host, port, limit=LINE_BYTES_MAX, backlog=BACKLOG)
 
     async def _listen_as_first(self) -> asyncio.Server | None:
         """Listen at the job's endpoint; None: another launcher coordinates."""
         endpoint = self._options.endpoint
-        if endpoint is None:
-            return await self._listen("127.0.0.1", 0)
+        assert endpoint is not None
         host, port = endpoint
         if not is_own_address(host):
             if not is_own_name(host):
@@ -327,11 +388,35 @@ class CoordinatorLink:
         except OSError:
             return None  # taken: by the first launcher on this host
 
-    async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    async def _accept(self, channel: Channel) -> None:
+        """Wait for a peer's proof. Strangers must not use up the files that a restart needs."""
+        free_files = self._files_max - OWN_FILES - len(self._connections)
+        room = min(self._options.plan.nodes_max + UNPROVEN_EXTRA, free_files)
+        if self._unproven and len(self._unproven) >= room:
+            oldest = next(iter(self._unproven))
+            del self._unproven[oldest]
+            oldest.abort()
+        self._unproven[channel] = None
+        try:
+            async with asyncio.timeout(UNPROVEN_SECONDS):
+                await channel.accept()
+        except OtherProtocolError:
+            if not self._has_refused:
+                self._has_refused = True
+                self._say(
+                    f"refused a connection from {channel.peer[0]} without the job's secret: a "
+                    "launcher of an earlier release, or another program"
+                )
+            raise
+        finally:
+            self._unproven.pop(channel, None)
+
+    async def _serve(self, channel: Channel) -> None:
         """Receive the messages of one launcher, while the coordinator is here."""
         node = ""
         try:
-            while line := await reader.readline():
+            await self._accept(channel)
+            while line := await channel.receive():
                 message = decode_from_launcher(line)
                 if isinstance(message, RestartOrder) and not node:
                     self.on_order(message)  # from a launcher that took over
@@ -341,34 +426,33 @@ class CoordinatorLink:
                     break
                 if isinstance(message, Join) and not node:
                     node = message.node
-                    if not self._admit(message, writer):
+                    if not self._admit(message, channel):
                         node = ""
                         break
                 elif node:
                     self._dispatch(self._coordinator.observe(node, message, time.monotonic()))
                 else:
-                    writer.write(b"\n")  # the answer to `send_once`
+                    channel.send(b"\n")  # the answer to `send_once`
                     break
-        except (OSError, ValueError, *UNREADABLE):
+        except (OSError, ValueError, AuthenticationError, *UNREADABLE):
             pass  # a stranger, or a connection that broke: handled below
         finally:
-            if node and self._connections.get(node) is writer:
+            if node and self._connections.get(node) is channel:
                 del self._connections[node]
                 if self._coordinator is not None:
                     self._dispatch(self._coordinator.disconnected(node, time.monotonic()))
-            with contextlib.suppress(OSError, TimeoutError):
-                await asyncio.wait_for(writer.drain(), LAST_SECONDS)
-            writer.close()
+            await channel.flush(LAST_SECONDS)
+            channel.close()
 
-    def _admit(self, join: Join, writer: asyncio.StreamWriter) -> bool:
+    def _admit(self, join: Join, channel: Channel) -> bool:
         """Add a launcher, or answer why it cannot take part."""
         assert self._coordinator is not None
         out = self._coordinator.observe(join.node, join, time.monotonic())
         refusals = [message for _, message in out if isinstance(message, Refused)]
         if refusals:
-            writer.write(encode(refusals[0]))
+            channel.send(encode(refusals[0]))
             return False
-        self._connections[join.node] = writer
+        self._connections[join.node] = channel
         self._dispatch(out)
         return True
 
@@ -384,10 +468,10 @@ class CoordinatorLink:
         for node, message in messages:
             if node == self._node:
                 self._handle(message)
-            elif (writer := self._connections.get(node)) is not None and not writer.is_closing():
+            elif (channel := self._connections.get(node)) is not None:
                 if id(message) not in lines:
                     lines[id(message)] = encode(message)
-                writer.write(lines[id(message)])
+                channel.send(lines[id(message)])
         attempt = coordinator.layout.attempt
         if coordinator.phase is Phase.PREPARING and attempt != self._prepared_attempt:
             self._prepared_attempt = attempt
@@ -407,7 +491,12 @@ class CoordinatorLink:
             await asyncio.sleep(seconds)
             others = [(one.address, one.port) for one in self._layout.members if one.node != lost]
             members = list(dict.fromkeys([(self._options.address, self.port), *others]))
-            script = spare_script(self._options, self._layout.launch, members[:MEMBERS_NAMED])
+            script = spare_script(
+                self._options,
+                self._layout.launch,
+                members[:MEMBERS_NAMED],
+                has_secret=self._secrets is not None,
+            )
             result = await run_command(fill(command, {"lost": lost}), REQUEST_SECONDS, script)
             if result.failure is None:
                 self._say(f"asked for a spare in place of {lost}: {result.output or 'accepted'}")
@@ -441,12 +530,11 @@ class CoordinatorLink:
                 and self._is_faulty(self._layout.coordinator)
                 and now - self._heard_t > FAULTY_SECONDS
             ):
-                self._up.transport.abort()
+                self._up.abort()
             if count % round(PING_SECONDS / TICK_SECONDS) == 0:
                 self.send(self._make_ping())
-                for writer in self._connections.values():
-                    if not writer.is_closing():
-                        writer.write(b"\n")
+                for channel in self._connections.values():
+                    channel.send(b"\n")
 
     def _is_faulty(self, node: str) -> bool:
         """Return whether an order that is not carried out yet leaves a node out."""
@@ -492,7 +580,7 @@ class CoordinatorLink:
             # Only a few launchers get an order; the others would wait for `SILENT_SECONDS`.
             for member in self._layout.members:
                 if member.node != self._node:
-                    self._spawn(send_once((member.address, member.port), self.order))
+                    self._spawn(send_once((member.address, member.port), self.order, self._secrets))
         silent = now - self._heard_t > SILENT_SECONDS - PING_SECONDS
         layout = self._layout
         self._coordinator = Coordinator.take_over(
@@ -516,7 +604,7 @@ class CoordinatorLink:
             and (now := time.monotonic()) < deadline
         ):
             claim = coordinator.claim(self._options.address, self.port, now)
-            self._spawn(send_once((former.address, former.port), claim))
+            self._spawn(send_once((former.address, former.port), claim, self._secrets))
             await asyncio.sleep(CLAIM_SECONDS)
 
     async def _settle_claim(self, claim: Claim) -> None:
@@ -531,8 +619,8 @@ class CoordinatorLink:
         if claim.launch != own.launch or rival == (own.address, own.port):
             return
         if own.strength > claim.strength:
-            await send_once(rival, own)
-        elif await send_once(rival, Ping()) and self._coordinator is coordinator:
+            await send_once(rival, own, self._secrets)
+        elif await send_once(rival, Ping(), self._secrets) and self._coordinator is coordinator:
             self._follow_instead(rival)
 
     async def _follow(self, target: tuple[str, int], seconds: float) -> bool:
@@ -544,14 +632,19 @@ class CoordinatorLink:
 
         Returns:
             Whether a coordinator answered.
+
+        Raises:
+            LauncherError: this launcher has yet to join, and cannot prove that it belongs there.
         """
         deadline = time.monotonic() + seconds
         say_at = time.monotonic() + PATIENCE_SECONDS
+        failed_t: float | None = None  # since when all handshakes have failed
         while not self.over:
             try:
                 connection = asyncio.open_connection(*target, limit=LINE_BYTES_MAX)
                 reader, writer = await asyncio.wait_for(connection, CONNECT_SECONDS)
             except (OSError, TimeoutError) as error:
+                failed_t = None
                 if self._layout.members:
                     return False
                 if time.monotonic() >= say_at:
@@ -559,36 +652,89 @@ class CoordinatorLink:
                     why = error.strerror or "no answer"
                     self._say(f"waiting for the first node at {target[0]}:{target[1]}: {why}")
             else:
-                if await self._receive(reader, writer):
-                    return True
+                try:
+                    if await self._receive(Channel(reader, writer, self._secrets)):
+                        return True
+                except AuthenticationError as error:
+                    if not self._layout.members:
+                        now = time.monotonic()
+                        failed_t = failed_t or now
+                        text = self._explain(target, error, now - failed_t)
+                        if now - failed_t >= PATIENCE_SECONDS and now >= say_at:
+                            say_at = now + 4 * PATIENCE_SECONDS
+                            self._say(f"waiting: {text}")
+                        if now >= deadline:
+                            raise LauncherError(text) from None
+                        await asyncio.sleep(PING_SECONDS)  # thousands may be trying
             if time.monotonic() >= deadline:
                 return False
             await asyncio.sleep(RETRY_SECONDS)
         return True
 
-    async def _receive(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> bool:
-        """Join, and handle the coordinator's messages until the connection ends."""
+    def _explain(self, target: Address, error: AuthenticationError, failing_seconds: float) -> str:
+        """Return why a handshake has failed. Raises LauncherError if waiting will not help."""
+        assert self._secrets is not None
+        peer = f"the launcher at {target[0]}:{target[1]}"
+        if isinstance(error, OtherJobError):
+            raise LauncherError(str(error))
+        if isinstance(error, NoCommonSecretError):
+            is_pending = error.is_pending or self._secrets.is_pending
+            text = (
+                f"{peer} has no secret in common with this one ({self._secrets.describe()}): let "
+                "the nodes share OUTRIDER_SNAPSHOTS, or give each the same --secret-file"
+            )
+        else:
+            is_pending = False
+            text = (
+                f"{peer} proves no secret: run the same release on all nodes, or set "
+                f"{SECRET_VARIABLE}=none for all, which leaves the job unprotected"
+            )
+        if failing_seconds >= PATIENCE_SECONDS and not is_pending:
+            raise LauncherError(text)
+        return text
+
+    async def _receive(self, channel: Channel) -> bool:
+        """Join, and handle the coordinator's messages until the connection ends.
+
+        Raises:
+            AuthenticationError: the peer has proved no secret of the job.
+        """
         answered = False
-        self._up = writer
+        self._up = channel
         self._heard_t = time.monotonic()
         try:
+            await asyncio.wait_for(channel.authenticate(), SILENT_SECONDS)
             self._introduce()
-            while line := await asyncio.wait_for(reader.readline(), SILENT_SECONDS):
-                answered = True
-                self._heard_t = time.monotonic()
-                if line.strip():
-                    self._handle(decode_to_launcher(line))
+            with contextlib.suppress(AuthenticationError):  # a changed line ends the connection
+                while line := await asyncio.wait_for(channel.receive(), SILENT_SECONDS):
+                    answered = True
+                    self._heard_t = time.monotonic()
+                    if line.strip():
+                        self._handle(decode_to_launcher(line))
         except (OSError, TimeoutError, ValueError, *UNREADABLE):
             pass
         finally:
-            if self._up is writer:
+            if self._up is channel:
                 self._up = None
-            writer.close()
+            channel.close()
         return answered
 
 
-def _allow_connections(nodes: int) -> None:
+def _job_secrets(options: LaunchOptions) -> JobSecrets | None:
+    """Return this launcher's secrets, none of which is read yet; None: the job is to have none."""
+    job = options.plan.job
+    if options.secret_file == NONE:
+        return None
+    if options.given_secrets:
+        return JobSecrets(job, {options.secret_file: lambda: options.given_secrets})
+    return JobSecrets(job, default_sources(job, options.snapshots, options.agent))
+
+
+def _allow_connections(nodes: int) -> int:
     """Raise the limit of open files, often 1,024: any launcher may come to coordinate all others.
+
+    Returns:
+        The new limit.
 
     Raises:
         LauncherError: the hard limit is too low.
@@ -600,18 +746,7 @@ def _allow_connections(nodes: int) -> None:
             " raise it (`ulimit -Hn`; LimitNOFILE of the scheduler's service)"
         )
     resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
-
-
-async def _coordinator_among(launchers: tuple[Address, ...]) -> Address | None:
-    """Return the launcher that coordinates; one that is taking over is waited for."""
-    deadline = time.monotonic() + 2 * TAKEOVER_SECONDS
-    for launcher in itertools.cycle(launchers):
-        if await send_once(launcher, Ping()):
-            return launcher
-        if time.monotonic() > deadline:
-            break
-        await asyncio.sleep(RETRY_SECONDS)
-    return None
+    return hard
 
 
 def _raise_job_fence(root: str, job: str, fence: int) -> int:

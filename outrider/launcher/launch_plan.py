@@ -14,6 +14,7 @@ from typing import Final, Literal
 
 from outrider.errors import InputError
 from outrider.launcher.coordinator import JobPlan
+from outrider.launcher.job_secrets import AUTO, NONE, SECRET_VARIABLE
 from outrider.launcher.preloading import TORCH
 from outrider.parsers.hostlist import expand
 from outrider.rank_environment import number_of, start_of_attempt
@@ -50,6 +51,9 @@ class LaunchOptions:
         preload_obstacle: the line of the script that keeps torch from being preloaded.
         prefix: each line of output begins with its rank, if the job has several.
         watched_config: configuration of the site that `--watch` started; None: there is none.
+        secret_file: an absolute path, `AUTO` or `NONE`; empty: not given.
+        given_secrets: the content of that file.
+        task_variables: by which the scheduler has numbered this launcher. Only ranks get them.
     """
 
     plan: JobPlan
@@ -75,6 +79,9 @@ class LaunchOptions:
     preload_obstacle: str = ""
     prefix: bool = True
     watched_config: Path | None = None
+    secret_file: str = ""
+    given_secrets: tuple[bytes, ...] = field(default=(), repr=False)
+    task_variables: dict[str, str] = field(default_factory=dict)
 
 
 # --- nodes ---
@@ -194,7 +201,9 @@ def is_own_address(host: str) -> bool:
     return False
 
 
-def spare_script(options: LaunchOptions, launch: str, members: list[tuple[str, int]]) -> str:
+def spare_script(
+    options: LaunchOptions, launch: str, members: list[tuple[str, int]], *, has_secret: bool = True
+) -> str:
     """Return a shell script that starts one more launcher of this job, on any node."""
     plan = options.plan
     shown = options.shown
@@ -223,6 +232,7 @@ def spare_script(options: LaunchOptions, launch: str, members: list[tuple[str, i
         f"OUTRIDER_LAUNCH={launch}",
         f"OUTRIDER_ATTEMPT={start_of_attempt(plan.first_attempt)}",
         f"OUTRIDER_SNAPSHOTS={options.snapshots}",
+        f"{SECRET_VARIABLE}={(options.secret_file or AUTO) if has_secret else NONE}",
     ]
     return (
         "#!/bin/sh\n"

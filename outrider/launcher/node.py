@@ -62,8 +62,6 @@ REPORTERS: Final = 3
 INSPECT_SECONDS: Final = 20.0
 #: Time for the ranks to write their stacks, seconds.
 STACK_SECONDS: Final = 0.5
-#: Variables by which schedulers number the processes that they start.
-RANK_VARIABLES: Final = ("SLURM_PROCID", "SLURM_LOCALID", "JOB_COMPLETION_INDEX", "RANK")
 #: The time-outs of launchers that work alone.
 WITHOUT_SITE: Final = timeout_order.SiteTimeouts(
     acts=False,
@@ -452,7 +450,7 @@ class Launcher:
             "",  # modules that are left out
             os.path.dirname(script) if options.kind == "script" else os.getcwd(),
             " " * 200,  # room for the ranks' own command line
-            env=_without_rank({**os.environ, **options.environment, **for_hangs}),
+            env={**os.environ, **options.environment, **for_hangs},
             pass_fds=[there.fileno()],
             start_new_session=True,
         )
@@ -583,7 +581,7 @@ def rank_environment(
     rank = start.first_rank(index) + local_rank
     plan = options.plan
     values: dict[str, object] = {
-        **{name: os.environ[name] for name in RANK_VARIABLES if name in os.environ},
+        **options.task_variables,
         "RANK": rank,
         "LOCAL_RANK": local_rank,
         "GROUP_RANK": start.before[0] + index,
@@ -619,15 +617,6 @@ def _step_file(rank: LocalRank) -> Path:
 
 def _stack_file(rank: LocalRank) -> Path:
     return rank.files[1].with_suffix(".stack")
-
-
-def _without_rank(environment: dict[str, str]) -> dict[str, str]:
-    """Return the environment without the variables that identify a process as a rank.
-
-    The warm process is not one, and its children keep what /proc shows of its environment. They get
-    the variables when they start.
-    """
-    return {name: value for name, value in environment.items() if name not in RANK_VARIABLES}
 
 
 async def _inspect(files: tuple[Path, Path]) -> list[str]:

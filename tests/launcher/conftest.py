@@ -25,7 +25,7 @@ def start(tmp_path: Path) -> Iterator[Start]:
         path = tmp_path / "script.py"
         path.write_text(textwrap.dedent(script))
         command = [*RUN, *options, str(path)]
-        environment = plain_environment()
+        environment = plain_environment() | {"HOME": str(tmp_path / "home")}
         if snapshots is not None:
             environment["OUTRIDER_SNAPSHOTS"] = str(snapshots)
         process = subprocess.Popen(
