@@ -1,8 +1,9 @@
 """Ranks as processes: found without the SDK, with their exits and their state in the kernel.
 
 A rank is recognized by the environment that its launcher sets (Outrider's launcher, torchrun,
-Slurm, Kubernetes). A pidfd reports its exit at once, whichever process its parent is. The agent
-reports the exits of ranks that use the SDK; here only their state is read.
+Slurm, Kubernetes), and told from its helpers by `process_tree`. A pidfd reports its exit at once,
+whichever process its parent is. The agent reports the exits of ranks that use the SDK; here only
+their state is read.
 Faults: `job.rank_exit`, `job.oom`, `node.hung`. Cost: the environment of each new process, and one
 line of /proc per rank every 2 s. Privileges: root, for other users' ranks.
 Source: proc(5); pidfd_open(2); torchrun's manual; srun's manual (SLURM_JOB_NODELIST,
@@ -13,19 +14,22 @@ SLURM_TASKS_PER_NODE; block distribution, which is the default); the kubelet's n
 import os
 import re
 import select
+import time
 from collections import Counter
-from collections.abc import Container, Iterable, Iterator, Mapping
-from dataclasses import dataclass, field, replace
+from collections.abc import Collection, Container, Iterable, Iterator, Mapping
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import ClassVar
 
 from collectors.runtime.files import read_text
 from collectors.runtime.pidfd import open_pidfd, read_exit_code
+from collectors.runtime.process_tree import Process, ProcessTree, RankProcess, identify_rank
 from collectors.runtime.types import (
     CallTracker,
     ChangeFilter,
     Collector,
     CollectorContext,
+    FoundRank,
     MetricSample,
     NotSupported,
     Outcome,
@@ -33,45 +37,17 @@ from collectors.runtime.types import (
     Readings,
 )
 from outrider.parsers.hostlist import expand
-from outrider.rank_environment import (
-    WORLD_MAX,
-    job_name,
-    launch_of,
-    local_rank_of,
-    rank_of,
-    restarts_differ_by_node,
-    restarts_of,
-    start_of,
-    world_of,
-)
+from outrider.rank_environment import RANK_VARIABLES, WORLD_MAX, world_of
 from outrider.signals import Signal
 from outrider.system.linux import pidfd_open
 
-#: Programs that start ranks: they have the same variables but are not ranks.
-_LAUNCHERS = frozenset(
-    {
-        "bash",
-        "sh",
-        "dash",
-        "zsh",
-        "srun",
-        "slurmstepd",
-        "slurm_script",
-        "env",
-        "tini",
-        "dumb-init",
-        "mpirun",
-        "orted",
-        "prterun",
-        "sudo",
-    }
-)
 _OUTRIDER_RUN = re.compile(r"(?:^|[/\0])outrider(?:\.cli\.shell)?\0run\0")
 #: Variables that identify a rank and its job.
 _VARIABLES = frozenset(
     {
         "OUTRIDER_JOB",
         "OUTRIDER_LAUNCH",
+        "OUTRIDER_LAUNCHER",
         "OUTRIDER_AGENT",
         "OUTRIDER_ATTEMPT",
         "OUTRIDER_SLOT",
@@ -106,8 +82,6 @@ _VARIABLES = frozenset(
     }
 )
 _VARIABLE = re.compile(rf"\0({'|'.join(sorted(_VARIABLES))})=([^\0]{{0,4096}})")
-#: Without one of these, a process is not a rank.
-_RANK_NUMBERS = frozenset({"RANK", "SLURM_PROCID", "JOB_COMPLETION_INDEX"})
 #: The parent of all threads of the kernel; a node has ten of them for each core.
 _KERNEL_PARENT = (2, "kthreadd")
 #: Ranks followed on one node, zombies included.
@@ -129,54 +103,36 @@ _STATES = {"D": "disk", "T": "stopped", "t": "stopped", "Z": "zombie", "X": "gon
 ENVIRONMENT_READS_MAX = 3
 #: Trying up to so many new pids one by one costs less than listing /proc.
 NEW_PIDS_MAX = 256
+#: A wrapper that ends within this time after a program was ended by it, seconds.
+WRAPPER_SECONDS = 1.0
+#: How long the helpers that a rank has left behind are looked out for, seconds.
+ORPHANS_SECONDS = 30.0
+_USER = re.compile(r"^Uid:\s+(\d+)", re.MULTILINE)
 
 
-@dataclass(frozen=True)
-class Process:
-    """One process. `environment` holds only the variables that identify a rank."""
+@dataclass
+class _Program:
+    """What runs below a rank's wrapper.
 
-    pid: int
-    parent: int
-    #: Clock ticks since boot.
-    start_ticks: int
-    command: str
-    environment: dict[str, str] = field(default_factory=dict)
-    #: How often its environment has been read.
-    reads: int = 1
-    user: int = 0
-
-    @property
-    def may_be_rank(self) -> bool:
-        """Whether its environment has the number of a rank."""
-        return not _RANK_NUMBERS.isdisjoint(self.environment)
-
-
-@dataclass(frozen=True)
-class RankProcess:
-    """A process that is a rank.
-
-    gpu: its local rank.
-    launch: which submission of the job it belongs to; empty: unknown.
-    base: the job's attempt, where torchrun's agents count restarts for each node and `attempt`
-        includes them. None: `attempt` is the job's.
-    launcher: which launcher's variables identify it.
-    oom_file, oom_kills: its cgroup's `memory.events`, and the OOM kills counted there at first.
-    user: number of the user that it runs as.
+    Attributes:
+        descriptor: pidfd of the rank's program; None: it has ended.
+        cpu_ticks: processor time that it has used; `cpu_ticks_max`: the most of any program so far.
+        failure: exit code of the busiest program if it has failed, and when.
     """
 
-    job: str
-    rank: int
-    pid: int
-    start_ticks: int
-    attempt: int = 1
-    gpu: int | None = None
-    launcher: str = ""
-    launch: str = ""
-    base: int | None = None
-    pod: str = ""
-    oom_file: str = ""
-    oom_kills: int = 0
-    user: int = 0
+    descriptor: int | None = None
+    cpu_ticks: int = 0
+    cpu_ticks_max: int = 0
+    failure: tuple[int, float] | None = None
+
+
+@dataclass(frozen=True)
+class _Exit:
+    """When a rank has ended, in seconds and in clock ticks since boot, and who had started it."""
+
+    t: float
+    ticks: int
+    parent: int
 
 
 def parse_stat(text: str) -> tuple[str, str, int, int] | None:
@@ -197,27 +153,10 @@ def parse_environment(text: str) -> dict[str, str]:
     return dict(_VARIABLE.findall("\0" + text))
 
 
-def identify_rank(process: Process) -> RankProcess | None:
-    """Return the rank that a process's environment describes, or None."""
-    if not process.may_be_rank:
-        return None
-    environment = process.environment
-    job = job_name(environment)
-    rank, launcher = rank_of(environment)
-    if rank is None or not job:
-        return None
-    start = start_of(environment)
-    return RankProcess(
-        job=job,
-        rank=rank,
-        pid=process.pid,
-        start_ticks=process.start_ticks,
-        attempt=start + restarts_of(environment),
-        gpu=local_rank_of(environment),
-        launcher=launcher,
-        launch=launch_of(environment),
-        base=start if restarts_differ_by_node(environment) else None,
-    )
+def _group_and_cpu_ticks(stat: str) -> tuple[int, int]:
+    """Return process group and processor time of a line that `parse_stat` accepts."""
+    fields = stat[stat.rindex(")") + 2 :].split(None, 20)
+    return int(fields[2]), int(fields[11]) + int(fields[12])
 
 
 def belongs_to_node(process: Process, node: str, only_socket: str = "") -> bool:
@@ -232,52 +171,32 @@ def belongs_to_node(process: Process, node: str, only_socket: str = "") -> bool:
     return not socket or Path(socket).parent.name == node
 
 
-def select_ranks(processes: Iterable[Process], known: Container[int] = ()) -> list[RankProcess]:
-    """Select one process per rank: the topmost one that is not a launcher.
-
-    Data loaders and other children inherit the rank's environment. `known`: ranks so far, by pid.
-    """
-    by_pid = {process.pid: process for process in processes}
-    ranks = {
-        pid: replace(rank, user=process.user)
-        for pid, process in by_pid.items()
-        if (rank := identify_rank(process)) and process.command not in _LAUNCHERS
-    }
-    workers = [one for one in ranks.values() if one.launcher == "torchrun"]
-    # torchrun's own process is described by Slurm's or the pod's variables, its workers by
-    # torchrun's, which are more specific. Workers of another user must descend from it.
-    users = {(one.job, one.user) for one in workers}
-    starters = {(one.job, pid) for one in workers for pid in _ancestors(one.pid, by_pid)}
-    ranks = {
-        pid: one
-        for pid, one in ranks.items()
-        if one.launcher not in ("slurm", "kubernetes")
-        or not ((one.job, one.user) in users or (one.job, pid) in starters)
-    }
-    selected = []
-    for pid, rank in ranks.items():
-        above = (ranks[one] for one in _ancestors(pid, by_pid) if one in ranks)
-        if not any((other.job, other.rank) == (rank.job, rank.rank) for other in above):
-            selected.append(rank)
-    selected = of_first_user(selected, known)
-    return sorted(selected, key=lambda one: (one.job, one.rank, one.pid))[:RANKS_MAX]
+def select_ranks(processes: Iterable[Process], known: Collection[int] = ()) -> list[RankProcess]:
+    """Return the ranks among processes. `known`: those so far, by pid."""
+    return of_first_user(ProcessTree(processes, known).ranks, known)
 
 
-def _ancestors(pid: int, by_pid: dict[int, Process]) -> Iterator[int]:
-    while (pid := by_pid[pid].parent) in by_pid:
-        yield pid
-
-
-def of_first_user(ranks: list[RankProcess], known: Container[int] = ()) -> list[RankProcess]:
-    """Return the ranks without those that another user started under a running job's name.
+def of_first_user(
+    ranks: list[RankProcess],
+    known: Container[int] = (),
+    users: Mapping[str, list[int]] | None = None,
+) -> list[RankProcess]:
+    """Return the ranks in order, without those that another user started under a job's name.
 
     Every user can start a process with the environment of a rank, and end it. An old process can
-    get that environment by `exec`, so the `known` ranks come first.
+    get that environment by `exec`, so the `users` that the agent has for a job come first, and then
+    the `known` ranks.
     """
+
+    def precedence(rank: RankProcess) -> tuple[bool, bool, int]:
+        is_owner = rank.user in (users or {}).get(rank.job, ())
+        return not is_owner, rank.root not in known, rank.start_ticks
+
     owners: dict[str, int] = {}
-    for rank in sorted(ranks, key=lambda one: (one.pid not in known, one.start_ticks)):
+    for rank in sorted(ranks, key=precedence):
         owners.setdefault(rank.job, rank.user)
-    return [rank for rank in ranks if rank.user == owners[rank.job]]
+    own = (rank for rank in ranks if rank.user == owners[rank.job])
+    return sorted(own, key=lambda one: (one.job, one.rank, one.pid))[:RANKS_MAX]
 
 
 def pod_uid(cgroup: str) -> str:
@@ -367,12 +286,16 @@ class Processes(Collector):
         self._known: dict[int, Process] = {}
         #: What /proc listed last.
         self._names: set[str] = set()
+        #: By the pid of their `root`, as the next three are.
         self._ranks: dict[int, RankProcess] = {}
-        #: Pid -> pidfd.
         self._pidfds: dict[int, int] = {}
-        self._update = RankUpdate()
-        #: Pids of ranks that use the SDK; the agent may report their end before this collector.
+        self._programs: dict[int, _Program] = {}
+        #: Ranks that use the SDK; the agent may report their end before this collector.
         self._sdk_pids: set[int] = set()
+        #: (job, attempt, rank) -> its recent exit.
+        self._exits: dict[tuple[str, int, int], _Exit] = {}
+        self._tree = ProcessTree(())
+        self._update = RankUpdate()
         #: Pid -> (current state, since when), and the state that was reported last.
         self._states: dict[int, tuple[str, float]] = {}
         self._reported: dict[int, str] = {}
@@ -390,17 +313,28 @@ class Processes(Collector):
 
     def on_update(self, update: RankUpdate) -> None:
         self._update = update
-        self._sdk_pids &= self._ranks.keys()
-        self._sdk_pids |= {rank.pid for rank in update.ranks}
+        self._note_sdk_ranks()
+
+    def _note_sdk_ranks(self) -> None:
+        """Note the ranks that use the SDK themselves, or in a process below them."""
+        pids = {rank.pid for rank in self._update.ranks}
+        numbers = {(rank.job, rank.rank) for rank in self._update.ranks}
+        self._sdk_pids.update(
+            root
+            for root, rank in self._ranks.items()
+            if (rank.job, rank.rank) in numbers or self._tree.is_related(root, pids)
+        )
 
     def close(self) -> None:
-        for descriptor in self._pidfds.values():
-            os.close(descriptor)
-        self._pidfds.clear()
+        for root in list(self._ranks):
+            self._unwatch(root)
         self._epoll.close()
 
     def read(self, now: float) -> Outcome:
         signals = self._exit_signals(now)
+        self._exits = {
+            key: one for key, one in self._exits.items() if now - one.t < ORPHANS_SECONDS
+        }
         if now - self._discovered_at >= DISCOVERY_SECONDS:
             self._discovered_at = now
             self._discover(all_again=True)
@@ -413,7 +347,14 @@ class Processes(Collector):
             MetricSample("outrider_rank_processes", float(counts.get(state, 0)), {"state": state})
             for state in ("running", "disk", "stopped", "zombie")
         ]
-        return Readings(signals=signals, samples=samples)
+        return Readings(signals=signals, samples=samples, ranks=list(self._found_ranks()))
+
+    def _found_ranks(self) -> Iterator[FoundRank]:
+        for root, rank in self._ranks.items():
+            launcher = self._tree.launcher_of(root)
+            if launcher is not None and launcher.user != rank.user:
+                yield FoundRank(rank.job, launcher.user, root)  # the job's owner has started it
+            yield FoundRank(rank.job, rank.user, root)
 
     def _may_have_new_ranks(self) -> bool:
         """Return whether a rank may have started since the last call."""
@@ -423,7 +364,14 @@ class Processes(Collector):
         if not (before and self._newest_pid) or str(self._proc) != "/proc":
             return True
         pids = range(int(before) + 1, int(self._newest_pid) + 1)
-        return not 0 <= pids.stop - pids.start <= NEW_PIDS_MAX or any(map(self._may_be_rank, pids))
+        if not 0 <= pids.stop - pids.start <= NEW_PIDS_MAX or any(map(self._may_be_rank, pids)):
+            return True
+        return any(map(self._has_other_program, self._programs))
+
+    def _has_other_program(self, pid: int) -> bool:
+        """Return whether a known process has called `exec`, as a wrapper does last."""
+        known = self._known.get(pid)
+        return known is not None and read_text(f"{self._proc}/{pid}/comm") != known.command
 
     def _may_be_rank(self, pid: int) -> bool:
         try:
@@ -436,7 +384,7 @@ class Processes(Collector):
         """Return the variables that identify a rank; none if the number of one is missing."""
         self.track_call("environment of a process", process=pid)
         text = read_text(f"{self._proc}/{pid}/environ") or ""
-        return parse_environment(text) if any(name in text for name in _RANK_NUMBERS) else {}
+        return parse_environment(text) if any(name in text for name in RANK_VARIABLES) else {}
 
     def _discover(self, *, all_again: bool) -> bool:
         """Update the known processes, and the ranks among them.
@@ -461,6 +409,8 @@ class Processes(Collector):
             wanted += (
                 pid for pid, one in known.items() if one.parent != kernel and self._may_differ(one)
             )
+        else:
+            wanted += filter(self._has_other_program, self._programs)
         for pid in wanted:
             if (process := self._read_process(pid)) is None:
                 known.pop(pid, None)
@@ -468,21 +418,42 @@ class Processes(Collector):
             else:
                 known[pid] = process
                 is_new |= process.may_be_rank
-        if not is_new:
-            return False
-        before = set(self._ranks)
+        return is_new and self._select()
+
+    def _select(self) -> bool:
+        """Watch the ranks among the known processes; return whether one is new."""
         node, only_socket = self.context.node, self.context.section.ranks_of_socket
-        selected = select_ranks(
-            (one for one in known.values() if belongs_to_node(one, node, only_socket)), before
+        self._exclude(pid for pid, one in self._known.items() if self._is_left_behind(one))
+        processes = (
+            one if belongs_to_node(one, node, only_socket) else replace(one, environment={})
+            for one in self._known.values()
         )
-        for pid in self._ranks.keys() - {rank.pid for rank in selected}:
-            # A running process that is no longer selected: torchrun's own, now that it has workers.
-            if pid in known and known[pid].environment:
-                self._unwatch(pid)
-        for rank in selected:
-            if rank.pid not in self._ranks:
-                self._watch(rank)
-        return not self._ranks.keys() <= before
+        before = dict(self._ranks)
+        self._tree = tree = ProcessTree(processes, before, {one.pid for one in self._update.ranks})
+        self._exclude(tree.excluded)
+        selected = {one.root: one for one in of_first_user(tree.ranks, before, self._update.users)}
+        ended = {descriptor for descriptor, _ in self._epoll.poll(0)}
+        for root in before.keys() - selected.keys():
+            # Such as torchrun's own process, now that it has workers. An exit is reported later.
+            if self._pidfds[root] not in ended and not tree.is_between_programs(before[root]):
+                self._unwatch(root)
+        for rank in selected.values():
+            self._watch(rank)
+        self._note_sdk_ranks()
+        return any(before.get(root) != rank for root, rank in self._ranks.items())
+
+    def _exclude(self, pids: Iterable[int]) -> None:
+        for pid in list(pids):
+            if not self._known[pid].is_excluded:
+                self._known[pid] = replace(self._known[pid], is_excluded=True)
+
+    def _is_left_behind(self, process: Process) -> bool:
+        """Return whether a process is older than the exit of its rank, and is not a new start."""
+        rank = identify_rank(process) if self._exits else None
+        ended = self._exits.get((rank.job, rank.attempt, rank.rank)) if rank else None
+        if ended is None or process.pid in self._ranks or process.start_ticks > ended.ticks:
+            return False
+        return process.parent != ended.parent
 
     def _may_differ(self, process: Process) -> bool:
         """Return whether to read a known process again. Its name costs less than its state."""
@@ -495,8 +466,8 @@ class Processes(Collector):
 
     def _read_process(self, pid: int) -> Process | None:
         """Return a process; a known one is recognized by its pid and start time."""
-        stat = parse_stat(read_text(f"{self._proc}/{pid}/stat") or "")
-        if stat is None:
+        line = read_text(f"{self._proc}/{pid}/stat") or ""
+        if (stat := parse_stat(line)) is None:
             return None
         command, state, parent, start_ticks = stat
         if state in "ZX":
@@ -506,26 +477,40 @@ class Processes(Collector):
         before = self._known.get(pid)
         if before is not None and (before.start_ticks, before.command) != (start_ticks, command):
             before = None  # another process, or another program in it
+        group, cpu_ticks = _group_and_cpu_ticks(line)
         # A process that was just forked still has its launcher's environment and often its name.
-        # So a process without a rank's environment is read again, a few times.
-        if before and (before.reads >= ENVIRONMENT_READS_MAX or identify_rank(before)):
-            return before if before.parent == parent else replace(before, parent=parent)
+        # So the environment is read again, a few times.
+        if before and before.reads >= ENVIRONMENT_READS_MAX:
+            return replace(before, parent=parent, group=group, cpu_ticks=cpu_ticks)
         environment = self._read_environment(pid)
-        if (
-            environment
-            and rank_of(environment)[0] is not None
-            and _OUTRIDER_RUN.search(read_text(f"{self._proc}/{pid}/cmdline") or "")
-        ):
-            environment = {}  # a task to its scheduler, but no rank: it reports its ranks itself
-        reads = before.reads + 1 if before else 1
-        process = Process(pid, parent, start_ticks, command, environment, reads)
-        return replace(process, user=self._user_of(pid)) if process.may_be_rank else process
+        if before and not environment:
+            environment = before.environment  # it is ending, or has overwritten its title
+        is_launcher = bool(_OUTRIDER_RUN.search(read_text(f"{self._proc}/{pid}/cmdline") or ""))
+        return Process(
+            pid,
+            parent,
+            start_ticks,
+            command,
+            environment,
+            reads=before.reads + 1 if before else 1,
+            user=self._user_of(pid) if environment or is_launcher else 0,
+            executable=self._executable_of(pid),
+            group=group,
+            cpu_ticks=cpu_ticks,
+            is_launcher=is_launcher,
+            is_excluded=bool(before and before.is_excluded and before.environment == environment),
+        )
 
     def _user_of(self, pid: int) -> int:
+        """Return the real user, who has started the process: a setuid program is not root's."""
+        found = _USER.search(read_text(f"{self._proc}/{pid}/status") or "")
+        return int(found[1]) if found else 0  # it has ended, and will not be watched
+
+    def _executable_of(self, pid: int) -> str:
         try:
-            return os.stat(f"{self._proc}/{pid}").st_uid
+            return os.path.basename(os.readlink(f"{self._proc}/{pid}/exe"))
         except OSError:
-            return 0  # it has ended
+            return ""  # a thread of the kernel, or it has ended
 
     def _job_signals(self, now: float) -> list[Signal]:
         """Describe jobs from their ranks' environment.
@@ -538,7 +523,7 @@ class Processes(Collector):
         jobs: dict[str, list[RankProcess]] = {}
         for rank in self._ranks.values():
             uses_sdk = rank.job in sdk_jobs or rank.pid in sdk_pids
-            if not uses_sdk and rank.pid in self._known:
+            if not uses_sdk and rank.pid in self._known and self._known[rank.pid].environment:
                 jobs.setdefault(rank.job, []).append(rank)
         self._changes.retain(set(jobs))
         signals = []
@@ -562,38 +547,76 @@ class Processes(Collector):
         return signals
 
     def _watch(self, rank: RankProcess) -> None:
-        descriptor = open_pidfd(rank.pid, rank.start_ticks)
-        if descriptor is None:
+        """Begin to watch a rank, or note which program it runs now."""
+        root = rank.root
+        before = self._ranks.get(root)
+        if before is None:
+            descriptor = open_pidfd(root, self._known[root].start_ticks)
+            if descriptor is None:
+                return
+            self._pidfds[root] = descriptor
+            self._epoll.register(descriptor, select.EPOLLIN)
+            cgroup = read_text(self._proc / str(root) / "cgroup") or ""
+            oom_file = self._oom_file(cgroup)
+            self._ranks[root] = replace(
+                rank, pod=pod_uid(cgroup), oom_file=oom_file, oom_kills=_read_oom_kills(oom_file)
+            )
+        else:
+            self._ranks[root] = replace(
+                rank, pod=before.pod, oom_file=before.oom_file, oom_kills=before.oom_kills
+            )
+        if not rank.wrapper:
+            self._close_program(self._programs.pop(root, None))
             return
-        cgroup = read_text(self._proc / str(rank.pid) / "cgroup") or ""
-        oom_file = self._oom_file(cgroup)
-        self._ranks[rank.pid] = replace(
-            rank, pod=pod_uid(cgroup), oom_file=oom_file, oom_kills=_read_oom_kills(oom_file)
-        )
-        self._pidfds[rank.pid] = descriptor
-        self._epoll.register(descriptor, select.EPOLLIN)
+        program = self._programs.setdefault(root, _Program())
+        if before is None or before.pid != rank.pid:
+            self._close_program(program)
+            program.descriptor = open_pidfd(rank.pid, rank.start_ticks)
+            if program.descriptor is not None:
+                self._epoll.register(program.descriptor, select.EPOLLIN)
+        program.cpu_ticks = self._known[rank.pid].cpu_ticks
+        program.cpu_ticks_max = max(program.cpu_ticks_max, program.cpu_ticks)
 
-    def _unwatch(self, pid: int) -> RankProcess:
-        descriptor = self._pidfds.pop(pid)
+    def _close_program(self, program: _Program | None) -> None:
+        if program is not None and program.descriptor is not None:
+            self._epoll.unregister(program.descriptor)
+            os.close(program.descriptor)
+            program.descriptor = None
+
+    def _unwatch(self, root: int) -> RankProcess:
+        descriptor = self._pidfds.pop(root)
         self._epoll.unregister(descriptor)
         os.close(descriptor)
-        self._states.pop(pid, None)
-        return self._ranks.pop(pid)
+        self._close_program(self._programs.pop(root, None))
+        self._sdk_pids.discard(root)
+        return self._ranks.pop(root)
 
     def _exit_signals(self, now: float) -> list[Signal]:
         signals = []
         ready = {descriptor for descriptor, _ in self._epoll.poll(0)}
-        for pid, descriptor in list(self._pidfds.items()):
+        for root, program in self._programs.items():
+            if program.descriptor is not None and program.descriptor in ready:
+                rank = self._ranks[root]
+                code = read_exit_code(program.descriptor, rank.pid, rank.start_ticks)
+                self._close_program(program)
+                if code and program.cpu_ticks == program.cpu_ticks_max:
+                    program.failure = (code, now)
+        for root, descriptor in list(self._pidfds.items()):
             if descriptor not in ready:
                 continue
-            code = read_exit_code(descriptor, pid, self._ranks[pid].start_ticks)
-            rank = self._unwatch(pid)
-            if pid in self._sdk_pids or any(
-                pid == one.pid or (rank.job, rank.rank) == (one.job, one.rank)
-                for one in self._update.ranks
-            ):
-                continue  # it uses the SDK: the agent reports its exit
-            signals.append(self._exit_signal(rank, code, now))
+            process = self._known.get(root)
+            code = read_exit_code(descriptor, root, process.start_ticks if process else 0)
+            # A shell hides the failure in `python train.py | tee log`.
+            failure = self._programs.get(root, _Program()).failure
+            if failure is not None and now - failure[1] <= WRAPPER_SECONDS:
+                code = failure[0]
+            uses_sdk = root in self._sdk_pids
+            rank = self._unwatch(root)
+            ticks = int(time.clock_gettime(time.CLOCK_BOOTTIME) * os.sysconf("SC_CLK_TCK"))
+            ended = _Exit(now, ticks, process.parent if process else 0)
+            self._exits[rank.job, rank.attempt, rank.rank] = ended
+            if not uses_sdk:  # else the agent reports its exit
+                signals.append(self._exit_signal(rank, code, now))
         return signals
 
     def _exit_signal(self, rank: RankProcess, code: int | None, now: float) -> Signal:
@@ -608,7 +631,7 @@ class Processes(Collector):
             data["launch"] = rank.launch
         if rank.pod:
             data["pod"] = rank.pod
-        if code == -9 and _read_oom_kills(rank.oom_file) > rank.oom_kills:
+        if code in (-9, 137) and _read_oom_kills(rank.oom_file) > rank.oom_kills:
             data["reason"] = "oom"
         return self.signal(
             now,
@@ -624,11 +647,15 @@ class Processes(Collector):
     def _state_signals(self, now: float) -> list[Signal]:
         """Report ranks that are stopped, blocked in the kernel or zombies, and recoveries."""
         signals = []
-        subjects = {pid: (one.job, one.rank) for pid, one in self._ranks.items()}
-        subjects |= {rank.pid: (rank.job, rank.rank) for rank in self._update.ranks}
+        subjects = {
+            one.pid: (one.job, one.rank, {"user": one.user})
+            for root, one in self._ranks.items()
+            if root not in self._sdk_pids
+        }
+        subjects |= {rank.pid: (rank.job, rank.rank, {}) for rank in self._update.ranks}
         self._states = {pid: one for pid, one in self._states.items() if pid in subjects}
         self._reported = {pid: one for pid, one in self._reported.items() if pid in subjects}
-        for pid, (job, rank) in subjects.items():
+        for pid, (job, rank, owner) in subjects.items():
             stat = parse_stat(read_text(f"{self._proc}/{pid}/stat") or "")
             if stat is None:
                 self._states.pop(pid, None)
@@ -640,7 +667,7 @@ class Processes(Collector):
             lasts = now - since >= STATE_MIN_SECONDS.get(state, 0.0)
             if state != self._reported.get(pid, "running") and lasts:
                 self._reported[pid] = state
-                data = {"event": f"process_{state}", "seconds": round(now - since, 1)}
+                data = {"event": f"process_{state}", "seconds": round(now - since, 1), **owner}
                 signals.append(
                     self.signal(now, "kernel", job=job, rank=rank, process=pid, data=data)
                 )

@@ -4,6 +4,7 @@ Peer credentials are checked. A client can only disturb its own connection: the 
 rate of events and the kinds of signals are limited.
 """
 
+import contextlib
 import json
 import os
 import pwd
@@ -63,7 +64,10 @@ _Launch = Annotated[str, msgspec.Meta(max_length=64)]
 
 
 class Hello(msgspec.Struct, kw_only=True):
-    """First line of a connection. `hello`: `rank`, `launcher`, or `stack` for a rank's stacks."""
+    """First line of a connection. `hello`: `rank`, `launcher`, or `stack` for a rank's stacks.
+
+    `secrets`: a launcher asks for those of its user and job.
+    """
 
     hello: str
     job: str = ""
@@ -83,6 +87,7 @@ class Hello(msgspec.Struct, kw_only=True):
     partner: str = ""
     second_partner: str = ""
     copies_key: Annotated[str, msgspec.Meta(pattern="^[0-9a-f]*$", max_length=32)] = ""
+    secrets: bool = False
 
 
 class RankEvent(msgspec.Struct, kw_only=True):
@@ -155,7 +160,9 @@ def decode_line(line: bytes, frames: int = 200) -> _Line:
 class ConnectionHandler(Protocol):
     """Receives the messages of all connections."""
 
-    def may_use_job(self, job: str, uid: int) -> bool: ...
+    def may_use_job(self, job: str, uid: int, pid: int) -> bool: ...
+
+    def claim_job(self, job: str, uid: int, pid: int) -> bool: ...
 
     def on_rank_hello(self, rank: RankIdentity, connection: "Connection") -> None: ...
 
@@ -346,16 +353,7 @@ class Connection:
         if self.role:
             raise ValueError("hello was received already: open a new connection")
         if hello.hello == "launcher":
-            self.role = "launcher"
-            answer = {
-                "ok": True,
-                "node": self._server.node,
-                "acts": self._server.acts,
-                "parts": True,
-            }
-            if hello.job and self._server.timeouts is not None:
-                answer["timeouts"] = msgspec.to_builtins(self._server.timeouts(hello.job))
-            self.reply(answer)
+            self._on_launcher_hello(hello)
         elif hello.hello == "rank":
             valid_job = 0 < len(hello.job) <= 100
             if not valid_job or hello.slot < 0 or hello.rank < 0 or hello.copy_bytes < 0:
@@ -392,6 +390,21 @@ class Connection:
         else:
             raise ValueError("hello is `rank`, `launcher` or `stack`")
 
+    def _on_launcher_hello(self, hello: Hello) -> None:
+        self.role = "launcher"
+        server = self._server
+        answer = {"ok": True, "node": server.node, "acts": server.acts, "parts": True}
+        if hello.job:
+            # From now on, and on a spare too. If the name is taken, each later line is refused.
+            with contextlib.suppress(ValueError):
+                self._check_job(hello.job)
+        if hello.job and server.timeouts is not None:
+            answer["timeouts"] = msgspec.to_builtins(server.timeouts(hello.job))
+        if hello.secrets and server.secrets is not None:
+            secrets = server.secrets(self.uid, hello.job)
+            answer |= {"secrets": secrets or [], "pending": secrets is None}
+        self.reply(answer)
+
     def _dispatch(self, message: _Line) -> bool:
         """Handle a line after the `hello`; return False if this client may not send it."""
         handler = self._server.handler
@@ -416,11 +429,15 @@ class Connection:
         return True
 
     def _check_job(self, job: str) -> None:
+        """Raise ValueError unless this client may send messages about a job."""
+        self._limits.use_name(job, self._server.loop.clock.monotonic())
         # Root in a container is a user like any other.
         owns_node = self.uid in (0, os.getuid()) and "/" in self._shared_folders
-        if not owns_node and not self._server.handler.may_use_job(job, self.uid):
+        handler = self._server.handler
+        # A rank keeps its job by its slot, which it may not get.
+        check = handler.claim_job if self.role == "launcher" else handler.may_use_job
+        if not check(job, self.uid, self.pid) and not owns_node:
             raise ValueError(f"ranks of another user run as job {job!r} on this node")
-        self._limits.use_name(job, self._server.loop.clock.monotonic())
 
     def _within_rate(self, *rates: _LineRate) -> bool:
         now = self._server.loop.clock.monotonic()
@@ -440,6 +457,7 @@ class LocalSocketServer:
         node: name of the node.
         acts: whether the site restarts jobs by itself (mode `act`).
         timeouts: returns the site's time-outs for a job.
+        secrets: returns the launchers' secrets for a user and job; None: not known yet.
         users: names or numbers of users that may connect, besides root and the agent's own.
         handler: receives the messages.
 
@@ -457,11 +475,13 @@ class LocalSocketServer:
         *,
         acts: bool = False,
         timeouts: Callable[[str], SiteTimeouts] | None = None,
+        secrets: Callable[[int, str], list[bytes] | None] | None = None,
     ) -> None:
         self.loop = loop
         self.node = node
         self.acts = acts
         self.timeouts = timeouts
+        self.secrets = secrets
         self.handler = handler
         self.bad_lines = 0
         self.events_dropped = 0

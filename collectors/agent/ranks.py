@@ -14,6 +14,7 @@ from typing import Any, TypedDict, TypeVar
 
 import msgspec
 
+from collectors.agent.job_owners import JobOwners
 from collectors.agent.local_socket import Connection, ExitReport, JobDescription, RankEvent
 from collectors.agent.loop import EventLoop
 from collectors.agent.lost_ranks import LostRankWriter, WrittenSnapshot
@@ -46,7 +47,7 @@ RECONNECT_SECONDS = 5.0
 STOPS_REMEMBERED = 64
 #: Exits remembered, so that none is reported twice.
 EXITS_REMEMBERED = 512
-#: Jobs whose replay is remembered, and those without the SDK whose user is.
+#: Jobs whose replay is remembered.
 JOBS_REMEMBERED = 256
 #: The memory of a rank that has exited is kept this long for its copy to be read; a new attempt
 #: frees it earlier.
@@ -272,6 +273,7 @@ class RankManager:
         partner: keeps copies on a second node.
         on_change: called when a rank starts or exits.
         replays: returns whether the site's policy allows a replay of a job.
+        owners: whose the jobs are; None: that is kept in memory only.
     """
 
     def __init__(
@@ -287,6 +289,7 @@ class RankManager:
         partner: PartnerCopies,
         on_change: Callable[[], None],
         replays: Callable[[str], bool] = lambda _: False,
+        owners: JobOwners | None = None,
     ) -> None:
         self._loop = loop
         self._node = node
@@ -303,8 +306,7 @@ class RankManager:
         self._reporters: dict[int, ProgressReporter] = {}
         self._reported_exits: dict[tuple[str, int, int, int], int | None] = {}
         self._stops: list[Order] = []
-        #: Job whose ranks do not use the SDK -> its user.
-        self._users_of_others: dict[str, int] = {}
+        self._owners = owners or JobOwners(boot, time.monotonic)
         self._membership = MembershipReporter(node, table, emit)
         self._partner = partner
         self._lost_ranks = LostRankWriter(loop, partner, self._on_lost_rank_written)
@@ -457,23 +459,34 @@ class RankManager:
 
     # Messages on the local socket (see local_socket.ConnectionHandler).
 
-    def may_use_job(self, job: str, uid: int) -> bool:
-        """Return whether a user may send messages about a job.
+    def may_use_job(self, job: str, uid: int, pid: int = 0) -> bool:
+        """Return whether a user's process may send messages about a job.
 
-        Refused while ranks of other users, and none of this one, run under its name, or have failed
-        and left their memory for a restart.
+        The job must be that user's or nobody's. Ranks with the SDK count while they run, or have
+        failed and left their memory for a restart.
         """
-        slots = (slot for slot in self.table if slot.rank.job == job)
-        owners = {slot.rank.uid for slot in slots if not slot.finished}
-        if not owners and job in self._users_of_others:
-            owners.add(self._users_of_others[job])
-        return not owners or uid in owners
+        users = {slot.rank.uid for slot in self.table if slot.rank.job == job and not slot.finished}
+        if uid in users:
+            return True
+        users.update(self._owners.users(job))
+        return not users or uid in users or self._owners.is_within_rank(job, pid)
 
-    def on_collector_signal(self, signal: Signal) -> None:
-        """Note who runs the jobs that do not use the SDK."""
+    def claim_job(self, job: str, uid: int, pid: int, *, is_rank: bool = False) -> bool:
+        """Do what `may_use_job` does, and keep the job for that user while the process lives."""
+        if is_allowed := self.may_use_job(job, uid, pid):
+            self._owners.add(job, uid, pid, is_rank=is_rank)
+        return is_allowed
+
+    def on_collector_signal(self, signal: Signal) -> bool:
+        """Return whether to send a signal: not one about a process with another user's job."""
         user = signal.data.get("user")
-        if signal.kind == "job" and signal.job is not None and isinstance(user, int):
-            _remember(self._users_of_others, signal.job, user)
+        if signal.job is None or not isinstance(user, int):
+            return True
+        if not self.may_use_job(signal.job, user):
+            return False
+        if signal.kind == "process_exit":
+            self._owners.set_over(signal.job, is_over=signal.value == 0)
+        return True
 
     def on_rank_hello(self, rank: RankIdentity, connection: Connection) -> None:
         """Assign memory files to a rank and pass it their descriptors."""
@@ -551,12 +564,14 @@ class RankManager:
             data["launch"] = report.launch
         if report.reason:
             data["reason"] = report.reason
+        self._owners.set_over(report.job, is_over=report.code == 0 or report.reason == "cancelled")
         self._report_exit(report.job, report.attempt, report.rank, report.pid, report.code, data)
 
     def on_job_description(self, job: JobDescription, uid: int) -> None:
         """Forward a launcher's description of a job that starts."""
         data = {key: value for key, value in msgspec.to_builtins(job).items() if key != "job"}
         data["user"] = uid
+        self._owners.set_over(job.job, is_over=False)
         self._emit(
             Signal(
                 t=self._loop.clock.monotonic(),
@@ -622,6 +637,8 @@ class RankManager:
         wait_seconds = LAUNCHER_SECONDS if self._launchers() else 0.0
         side = slot.side()
         slot.finished = side is not None and side.farewell == "end"
+        if slot.finished:
+            self._owners.set_over(slot.rank.job, is_over=True)
         self._loop.call_later(
             wait_seconds, lambda: self._report_kernel_exit(slot.rank, side, descriptor)
         )

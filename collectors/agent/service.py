@@ -20,6 +20,8 @@ from collectors.agent.heartbeats import (
     heartbeat_addresses,
 )
 from collectors.agent.job_metrics import JobMetrics
+from collectors.agent.job_owners import JobOwners
+from collectors.agent.launcher_keys import LauncherKeys
 from collectors.agent.local_socket import LocalSocketServer
 from collectors.agent.loop import EventLoop
 from collectors.agent.metrics import MetricFamily, MetricsPage, metric_family
@@ -36,7 +38,7 @@ from collectors.agent.transport import WitnessLink, all_read_summaries
 from collectors.runtime.discovery import DiscoveredCollectors, make_context
 from collectors.runtime.files import replace_file
 from collectors.runtime.memory import release_free_memory
-from collectors.runtime.types import RankUpdate
+from collectors.runtime.types import FoundRank, RankUpdate
 from outrider import __version__
 from outrider.config.agent import AgentSection
 from outrider.config.fleet import FleetSection
@@ -192,6 +194,7 @@ class Agent:
             make_context(config, node, self.boot, self.folders.collectors),
             self._on_collector_signal,
         )
+        self.supervisor.on_rank = self._on_rank_found
         self.page.sources.append(self.supervisor.families)
 
     def _build(self, config: Config, credential: AgentCredential) -> None:
@@ -254,6 +257,10 @@ class Agent:
             ),
             addresses.get,
         )
+        self.owners = JobOwners(self.boot, clock.monotonic, self.folders.run / "owners.json")
+        #: Job -> its users, as the collectors have them.
+        self._users: dict[str, list[int]] = {}
+        self.launcher_keys = LauncherKeys(credential, members, clock.monotonic)
         self.ranks = RankManager(
             loop=self.loop,
             node=self.node,
@@ -265,6 +272,7 @@ class Agent:
             partner=self.partner,
             on_change=self._on_ranks_changed,
             replays=site_policy(config).replays,
+            owners=self.owners,
         )
         self.server = LocalSocketServer(
             self.loop,
@@ -274,6 +282,7 @@ class Agent:
             self.ranks,
             acts=config.get(SiteSection).mode == "act",
             timeouts=lambda job: site_timeouts(config, job),
+            secrets=self.launcher_keys.secrets,
         )
         self.stacks = StackSampler(self.loop, self.node, self._on_rank_signal)
         self.page.sources += [self._families, self.jobs.families]
@@ -283,6 +292,8 @@ class Agent:
         self.loop.stop_on_signals()
         lower_oom_score()
         self.ranks.adopt()
+        self._refresh_owners()
+        self.launcher_keys.keep_current()
         self.spool.start()
         self.loop.before_waiting = self._send_new
         self.loop.every(CHECK_SECONDS, self.spool.check)
@@ -294,7 +305,13 @@ class Agent:
         self.loop.watch(self._port, self._port.answer)
         self.loop.every(self.section.heartbeat_seconds, self.heartbeats.send)
         self.loop.every(self.section.page_seconds, self.ranks.poll)
-        for task in (self.partner.keep_running, self.ranks.table.reclaim, self.folders.save):
+        for task in (
+            self.partner.keep_running,
+            self.ranks.table.reclaim,
+            self.folders.save,
+            self._refresh_owners,
+            self.launcher_keys.keep_current,
+        ):
             self.loop.every(UPKEEP_SECONDS, task)
         self.loop.call_later(UPKEEP_SECONDS, release_free_memory)  # of the start
         self.log.info("agent started", boot=self.boot, start=self.start, udp_port=self._port.port)
@@ -328,9 +345,12 @@ class Agent:
     def _on_failure(self, error: BaseException) -> None:
         self.log.failure("a part of the agent failed", error)
 
+    def _on_rank_found(self, rank: FoundRank) -> None:
+        self.ranks.claim_job(rank.job, rank.uid, rank.pid, is_rank=True)
+
     def _on_collector_signal(self, signal: Signal) -> None:
-        self.outgoing.add(signal)
-        self.ranks.on_collector_signal(signal)
+        if self.ranks.on_collector_signal(signal):
+            self.outgoing.add(signal)
 
     def _on_rank_signal(self, signal: Signal) -> None:
         # The spool first: it rejects values that cannot be sent, which would break the page too.
@@ -338,7 +358,12 @@ class Agent:
         self.jobs.observe(signal)
 
     def _on_ranks_changed(self) -> None:
-        self.supervisor.notify(RankUpdate(ranks=self.ranks.local()))
+        self.supervisor.notify(RankUpdate(ranks=self.ranks.local(), users=self._users))
+
+    def _refresh_owners(self) -> None:
+        if (users := self.owners.refresh()) != self._users:
+            self._users = users
+            self._on_ranks_changed()
 
     def _on_witness_lost(self) -> None:
         """Repeat what a witness lacks if it has started again."""
@@ -377,7 +402,12 @@ class Agent:
             self.server.notify_taken_out()
         if order.order == "copy":
             self.supervisor.notify(
-                RankUpdate(ranks=self.ranks.local(), suspected_job=order.job, stalled=order.stalled)
+                RankUpdate(
+                    ranks=self.ranks.local(),
+                    users=self._users,
+                    suspected_job=order.job,
+                    stalled=order.stalled,
+                )
             )
         self.log.info(
             "order",

@@ -38,6 +38,7 @@ from collectors.runtime.types import (
     IN_AGENT,
     Collector,
     CollectorContext,
+    FoundRank,
     MetricSample,
     NoData,
     NotSupported,
@@ -246,6 +247,8 @@ class Supervisor:
         self._update = RankUpdate()
         self.restarts = 0
         self.fork_server_restarts = 0
+        #: Called with each rank that a collector has found, before the signals of that reading.
+        self.on_rank: Callable[[FoundRank], object] = lambda rank: None
         self.on_read: Callable[[ReadResult], None] = lambda result: None
 
     def start(self) -> None:
@@ -362,6 +365,9 @@ class Supervisor:
         state = self.states.get(result.collector)
         if state is None:
             return
+        if isinstance(result.outcome, Readings):
+            for rank in result.outcome.ranks:
+                self.on_rank(rank)
         for signal in state.update(result):
             self._emit(signal)
         self.on_read(result)

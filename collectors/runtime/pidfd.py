@@ -40,6 +40,14 @@ def process_state(pid: int) -> str:
     return stat.rpartition(") ")[2][:1]
 
 
+def process_parent(pid: int) -> int:
+    """Return the pid of a process's parent; 0: no such process."""
+    try:
+        return int(Path(f"/proc/{pid}/stat").read_bytes().rpartition(b") ")[2].split()[1])
+    except (OSError, ValueError, IndexError):
+        return 0
+
+
 def open_pidfd(pid: int, start_ticks: int) -> int | None:
     """Return a pidfd of the process that started at `start_ticks`; None if it has exited."""
     try:

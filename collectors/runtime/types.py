@@ -36,14 +36,24 @@ class MetricSample(msgspec.Struct, frozen=True, array_like=True, gc=False):
     labels: dict[str, str] = {}
 
 
+class FoundRank(msgspec.Struct, frozen=True, array_like=True):
+    """A process that a collector takes for a rank of a job, and its user."""
+
+    job: str
+    uid: int
+    pid: int
+
+
 class Readings(msgspec.Struct, frozen=True, kw_only=True, tag="readings"):
     """What one reading found.
 
     `samples` replace the collector's previous ones; None keeps them (a reading of events only).
+    `ranks` tell the agent whose jobs run here.
     """
 
     signals: list[Signal] = []
     samples: list[MetricSample] | None = None
+    ranks: list[FoundRank] = []
 
 
 class NoData(msgspec.Struct, frozen=True, tag="no_data"):
@@ -82,11 +92,13 @@ class RankUpdate(msgspec.Struct, frozen=True, kw_only=True):
     """Sent to every collector: the current local ranks, and a job that is suspected to hang.
 
     `stalled`: False if the job may well be running, and only one of its nodes is late.
+    `users`: job -> the users whose processes may be its ranks; a job that is missing has no owner.
     """
 
     ranks: list[LocalRank] = []
     suspected_job: str | None = None
     stalled: bool = True
+    users: dict[str, list[int]] = {}
 
 
 class CollectorContext(msgspec.Struct, frozen=True, kw_only=True):

@@ -7,10 +7,14 @@ so a token that is read on an unencrypted connection does not sign heartbeats.
 
 The generation is the time of issue, in milliseconds since 1970. A revocation names the newest
 generation that is refused, so credentials issued later are valid.
+
+The launcher key is the same on all nodes. Agents derive from it a secret for each user and job,
+which the launchers of `outrider run` prove to each other.
 """
 
+import os
 from collections import OrderedDict
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from hashlib import blake2s
 from hmac import compare_digest
@@ -80,6 +84,43 @@ def issue_credential(key: bytes, node: str, generation: int) -> NodeCredential:
     return NodeCredential(node, generation, secret)
 
 
+def launcher_key(key: bytes) -> bytes:
+    """Derive a launcher key from a key of the site."""
+    return _derive(key, b"launcher")
+
+
+def job_secret(key: bytes, uid: int, job: str) -> bytes:
+    """Derive the secret of a user's job from a launcher key."""
+    return _derive(key, b"job", f"{uid}/{job}".encode(errors="surrogatepass"))
+
+
+def wrap_keys(keys: Sequence[bytes], heartbeat_key: bytes) -> bytes:
+    """Encrypt keys for one node: a MAC, a nonce, and each key with a pad that is used once.
+
+    The node's heartbeat key is never sent, so this holds without TLS.
+    """
+    nonce = os.urandom(SECRET_BYTES)
+    body = nonce + b"".join(_padded(keys, heartbeat_key, nonce))
+    return _derive(heartbeat_key, b"wrap-mac", body) + body
+
+
+def unwrap_keys(wrapped: bytes, heartbeat_key: bytes) -> tuple[bytes, ...]:
+    """Return what `wrap_keys` got. Raises ValueError."""
+    mac, body = wrapped[:SECRET_BYTES], wrapped[SECRET_BYTES:]
+    if not compare_digest(mac, _derive(heartbeat_key, b"wrap-mac", body)):
+        raise ValueError("the keys are not for this node")
+    nonce, *keys = (body[at : at + SECRET_BYTES] for at in range(0, len(body), SECRET_BYTES))
+    return _padded(keys, heartbeat_key, nonce)
+
+
+def _padded(keys: Sequence[bytes], heartbeat_key: bytes, nonce: bytes) -> tuple[bytes, ...]:
+    pads = (_derive(heartbeat_key, b"wrap-pad", nonce + b"%d" % at) for at in range(len(keys)))
+    return tuple(
+        bytes(a ^ b for a, b in zip(key, pad, strict=True))
+        for key, pad in zip(keys, pads, strict=True)
+    )
+
+
 def _derive(key: bytes, purpose: bytes, message: bytes = b"") -> bytes:
     return blake2s(message, key=key, person=purpose).digest()
 
@@ -139,6 +180,21 @@ class NodeKeys:
         if known is not None and self._revoked.get(node, 0) < generation == known[0]:
             return known[2]
         return tuple(one.heartbeat_key for one in self._candidates(node, generation))
+
+    def wrapped_launcher_keys(self, token: str, shared_keys: Sequence[bytes]) -> bytes | None:
+        """Return the launcher keys, wrapped for a token's node; None: it is no node's token.
+
+        Args:
+            shared_keys: heartbeat keys of the nodes that have no credential of their own.
+        """
+        if (node := self.node_of(token)) is None:
+            return None
+        generation = int(token.removeprefix(TOKEN_PREFIX).partition(".")[0])
+        own = next(
+            one for one in self._candidates(node, generation) if compare_digest(one.token, token)
+        )
+        keys = [launcher_key(key) for key in (*self._keys, *shared_keys)]
+        return wrap_keys(keys, own.heartbeat_key)
 
     def node_of(self, token: str) -> str | None:
         """Return the node whose credential a bearer token proves, or None."""

@@ -1,6 +1,7 @@
 """Requests with a single node's credential: orders, signals, keys for copies, revocation."""
 
 import asyncio
+from base64 import b64decode
 from collections.abc import AsyncIterator
 
 import pytest
@@ -8,6 +9,7 @@ from aiohttp import web
 from aiohttp.test_utils import TestClient, TestServer
 from witness_doubles import FLEET
 
+from collectors.agent.launcher_keys import LauncherKeys
 from detectors.ledger.sqlite import SqliteLedger
 from detectors.ledger.views import SiteStatus
 from detectors.witness.api import agents, operators
@@ -17,7 +19,16 @@ from detectors.witness.node_rights import NodeRights
 from detectors.witness.operator_input import REVOKED
 from outrider.config.policy import Policy
 from outrider.config.site import Config
-from outrider.protocol.credentials import EVERY_NODE, NodeCredential, NodeKeys, issue_credential
+from outrider.config.witness import Member
+from outrider.protocol.credentials import (
+    EVERY_NODE,
+    AgentCredential,
+    NodeCredential,
+    NodeKeys,
+    issue_credential,
+    launcher_key,
+    unwrap_keys,
+)
 from outrider.signals import Signal, encode_batch
 from outrider.system.clock import SystemClock
 
@@ -154,3 +165,28 @@ async def test_a_token_with_any_bytes_is_refused_plainly(client: Client) -> None
         )
         assert (await incoming.readline()).split()[1] == b"401"
         outgoing.close()
+
+
+async def test_nodes_derive_one_secret_for_each_user_and_job(client: Client) -> None:
+    async def secrets(own: NodeCredential, user: int, job: str) -> list[bytes]:
+        credential = AgentCredential(own.token, (own.heartbeat_key,), own.generation, own)
+        witness = Member(name="w1", address=client.host, http_port=client.port, heartbeat_port=1)
+        keys = LauncherKeys(credential, (witness,), SystemClock().monotonic)
+        while (found := keys.secrets(user, job)) is None:
+            await asyncio.sleep(0.01)
+        return found
+
+    same = [await secrets(own, 1000, "j") for own in (N1, N2)]
+    assert same[0] == same[1] != []
+    assert same[0] not in (await secrets(N1, 1001, "j"), await secrets(N1, 1000, "k"))
+
+
+async def test_only_the_node_can_read_its_launcher_keys(client: Client) -> None:
+    async with client.get("/v1/launcher-keys", headers=of(N1)) as answer:
+        wrapped = b64decode((await answer.json())["keys"])
+    assert unwrap_keys(wrapped, N1.heartbeat_key) == (launcher_key(KEY),)
+    assert launcher_key(KEY) not in wrapped
+    with pytest.raises(ValueError, match="not for this node"):
+        unwrap_keys(wrapped, N2.heartbeat_key)
+    async with client.get("/v1/launcher-keys", headers=OPERATOR) as answer:
+        assert answer.status == 403

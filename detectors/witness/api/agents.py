@@ -1,6 +1,7 @@
 """Routes for agents: `POST /v1/signals` and `GET /v1/orders` (docs/reference/contracts.md)."""
 
 import asyncio
+from base64 import b64encode
 from collections import Counter, OrderedDict
 from collections.abc import Callable, Sequence
 from functools import partial
@@ -404,6 +405,12 @@ def add_routes(
             raise Refusal(404, "unknown", f"{partner} has shown no credential of its own")
         return answer({"key": credential.copy_key(sender, job, rank).hex()})
 
+    async def get_launcher_keys(request: web.Request) -> web.Response:
+        if (wrapped := pages.launcher_keys(request)) is None:
+            raise Refusal(403, "node", "this needs a node's own credential")
+        return answer({"keys": b64encode(wrapped).decode()})
+
+    pages.add("GET", "/v1/launcher-keys", get_launcher_keys, Role.AGENT)
     pages.add("GET", "/v1/copy-key", get_copy_key, Role.AGENT)
     pages.add("POST", "/v1/signals", post_signals, Role.AGENT)
     pages.add("GET", "/v1/orders", get_orders, Role.AGENT)

@@ -318,6 +318,8 @@ class Access:
         self.node_certificates = False
         self._node_keys = node_keys
         self._section = section or SecuritySection()
+        has_shared_keys = node_keys is not None and self._section.heartbeat_key_file
+        self._shared_keys = self._section.heartbeat_keys() if has_shared_keys else ()
         self._tokens: list[tuple[str, Role, Team | None]] = [
             (token, role, None) for role, some in tokens.items() for token in some
         ]
@@ -349,6 +351,13 @@ class Access:
     def newest_of(self, node: str) -> NodeCredential | None:
         """Return the newest credential that a node has used; None: none since the start."""
         return self._node_keys.newest(node) if self._node_keys is not None else None
+
+    def launcher_keys(self, header: str) -> bytes | None:
+        """Return the launcher keys for the node that an `Authorization` header proves, or None."""
+        if self._node_keys is None:
+            return None
+        token = header.partition(" ")[2].strip()
+        return self._node_keys.wrapped_launcher_keys(token, self._shared_keys)
 
     def identify(self, header: str | None) -> Caller:
         """Return what an `Authorization` header proves. Tokens are compared in constant time."""
@@ -536,6 +545,10 @@ class Pages:
     def revocations(self) -> int:
         """What `agent` has returned holds while this number stays."""
         return self._access.revocations
+
+    def launcher_keys(self, request: web.Request) -> bytes | None:
+        """Return the launcher keys, wrapped for the caller; None: it has no node's credential."""
+        return self._access.launcher_keys(request.headers.get("Authorization", ""))
 
     def newest_credential(self, node: str) -> NodeCredential | None:
         """Return the newest credential that a node has used; None: none since the start."""

@@ -1,0 +1,331 @@
+"""Decide which processes of a node are ranks. No I/O.
+
+The environment alone does not say so, because every helper of a rank inherits it. A rank is what a
+scheduler or launcher has started: the topmost process with the rank's variables. All below it are
+its helpers. If that process is a wrapper, such as a shell, the programs below it run before, beside
+or as the trainer: the rank lives as long as the wrapper, whichever of them ends.
+
+A process that starts ranks is none itself, and neither are its other children.
+"""
+
+from collections import defaultdict
+from collections.abc import Collection, Iterable, Iterator
+from dataclasses import dataclass, field, replace
+from typing import Final
+
+from outrider.rank_environment import (
+    RANK_VARIABLES,
+    job_name,
+    launch_of,
+    local_rank_of,
+    number_of,
+    rank_of,
+    restarts_differ_by_node,
+    restarts_of,
+    start_of,
+)
+
+#: Programs that only run others, and so never say which job a rank belongs to. One that is missing
+#: here is taken for the rank's program, and still hides the helpers below it.
+WRAPPERS: Final = frozenset(
+    {
+        "bash",
+        "sh",
+        "dash",
+        "zsh",
+        "srun",
+        "slurmstepd",
+        "slurm_script",
+        "env",
+        "tini",
+        "dumb-init",
+        "mpirun",
+        "orted",
+        "prterun",
+        "sudo",
+    }
+)
+
+
+@dataclass(frozen=True)
+class Process:
+    """One process. `environment` holds only the variables that identify a rank."""
+
+    pid: int
+    parent: int
+    #: Clock ticks since boot.
+    start_ticks: int
+    command: str
+    environment: dict[str, str] = field(default_factory=dict)
+    #: How often its environment has been read.
+    reads: int = 1
+    user: int = 0
+    #: Name of its executable: for a script, `command` is the script's.
+    executable: str = ""
+    #: Its process group; 0: unknown.
+    group: int = 0
+    #: Processor time that it has used, in clock ticks.
+    cpu_ticks: int = 0
+    #: It is `outrider run`.
+    is_launcher: bool = False
+    #: It was found to be no rank. It stays so when the process that showed this has ended.
+    is_excluded: bool = False
+
+    @property
+    def may_be_rank(self) -> bool:
+        """Whether its environment has the number of a rank."""
+        return not RANK_VARIABLES.isdisjoint(self.environment)
+
+    @property
+    def is_wrapper(self) -> bool:
+        """Whether it only runs other programs."""
+        return self.command in WRAPPERS or self.executable in WRAPPERS
+
+
+@dataclass(frozen=True)
+class RankProcess:
+    """A rank, and the process that runs its program.
+
+    gpu: its local rank.
+    launch: which submission of the job it belongs to; empty: unknown.
+    base: the job's attempt, where torchrun's agents count restarts for each node and `attempt`
+        includes them. None: `attempt` is the job's.
+    launcher: which launcher's variables identify it.
+    oom_file, oom_kills: its cgroup's `memory.events`, and the OOM kills counted there at first.
+    user: number of the user that it runs as.
+    wrapper: pid of the topmost wrapper that runs this rank alone; 0: there is none. Below one,
+        `pid` is the program that has used most processor time.
+    """
+
+    job: str
+    rank: int
+    pid: int
+    start_ticks: int
+    attempt: int = 1
+    gpu: int | None = None
+    launcher: str = ""
+    launch: str = ""
+    base: int | None = None
+    pod: str = ""
+    oom_file: str = ""
+    oom_kills: int = 0
+    user: int = 0
+    wrapper: int = 0
+
+    @property
+    def root(self) -> int:
+        """The pid whose end is the rank's exit."""
+        return self.wrapper or self.pid
+
+
+def identify_rank(process: Process) -> RankProcess | None:
+    """Return the rank that a process's environment describes, or None."""
+    if not process.may_be_rank:
+        return None
+    environment = process.environment
+    job = job_name(environment)
+    rank, launcher = rank_of(environment)
+    if rank is None or not job:
+        return None
+    start = start_of(environment)
+    return RankProcess(
+        job=job,
+        rank=rank,
+        pid=process.pid,
+        start_ticks=process.start_ticks,
+        attempt=start + restarts_of(environment),
+        gpu=local_rank_of(environment),
+        launcher=launcher,
+        launch=launch_of(environment),
+        base=start if restarts_differ_by_node(environment) else None,
+        user=process.user,
+    )
+
+
+class ProcessTree:
+    """Finds the ranks among the processes of a node.
+
+    Args:
+        known: the `root` of each rank that was found before.
+        attached: pids of the ranks that use the SDK.
+
+    Attributes:
+        ranks: one for each rank.
+        excluded: pids of helpers, and of processes that start ranks.
+    """
+
+    def __init__(
+        self,
+        processes: Iterable[Process],
+        known: Collection[int] = (),
+        attached: Collection[int] = (),
+    ) -> None:
+        self._processes = {process.pid: process for process in processes}
+        self._known = known
+        self._named = {
+            pid: rank for pid, one in self._processes.items() if (rank := identify_rank(one))
+        }
+        self.excluded = {pid for pid, one in self._processes.items() if one.is_excluded}
+        self._exclude_starters()
+        programs = [
+            pid
+            for pid in self._named
+            if pid not in self.excluded and not self._processes[pid].is_wrapper
+        ]
+        helpers = {pid for pid in programs if self._is_helper(pid, attached)}
+        self.excluded |= helpers
+        programs = [pid for pid in programs if pid not in helpers]
+        #: Pid -> the ranks that the programs below it have.
+        self._below: dict[int, set[int]] = defaultdict(set)
+        for pid in programs:
+            for ancestor in self._ancestors(pid):
+                self._below[ancestor.pid].add(self._named[pid].rank)
+        self.ranks = self._one_for_each_rank(self._of_main_step(self._with_wrappers(programs)))
+
+    def is_between_programs(self, rank: RankProcess) -> bool:
+        """Return whether a rank that was found before lives on in its wrapper alone."""
+        wrapper = self._processes.get(rank.wrapper)
+        if wrapper is None or wrapper.pid in self.excluded or wrapper.pid in self._below:
+            return False
+        return all((one.job, one.rank) != (rank.job, rank.rank) for one in self.ranks)
+
+    def is_related(self, pid: int, others: Collection[int]) -> bool:
+        """Return whether a process is one of `others`, or above one of them."""
+        known = (other for other in others if other in self._processes)
+        return pid in others or any(
+            ancestor.pid == pid for other in known for ancestor in self._ancestors(other)
+        )
+
+    def _ancestors(self, pid: int) -> Iterator[Process]:
+        """Yield the parent, its parent and so on. Reused pids may form a loop."""
+        seen = {pid}
+        while (pid := self._processes[pid].parent) in self._processes and pid not in seen:
+            seen.add(pid)
+            yield self._processes[pid]
+
+    def _has(self, pid: int, variable: str) -> bool:
+        return variable in self._processes[pid].environment
+
+    def _exclude_starters(self) -> None:
+        """Exclude the processes with a task's variables that start ranks.
+
+        Those are `outrider run`, torchrun, any program that gives its children different ranks, and
+        the processes above them. One child with a `RANK` of its own is not enough: scripts copy
+        `SLURM_PROCID` there, and their helpers inherit it.
+        """
+        started = [pid for pid, one in self._processes.items() if one.is_launcher]
+        self.excluded.update(started)
+        started += (pid for pid in self._named if self._has(pid, "TORCHELASTIC_RUN_ID"))
+        numbered: dict[int, dict[int, int]] = defaultdict(dict)  # parent -> rank -> pid
+        for pid, rank in self._named.items():
+            parent = self._processes[pid].parent
+            is_numbered = parent in self._named and self._numbering(pid) != self._numbering(parent)
+            if is_numbered and not self._has(pid, "TORCHELASTIC_RUN_ID"):
+                numbered[parent][rank.rank] = pid
+        siblings = [pid for some in numbered.values() if len(some) > 1 for pid in some.values()]
+        self.excluded.difference_update(siblings)  # the first may have been seen alone
+        for pid in (*started, *siblings):
+            above = [one.pid for one in self._ancestors(pid) if one.pid in self._named]
+            # What a worker of torchrun starts is its helper, even another torchrun.
+            if not any(self._has(one, "TORCHELASTIC_RUN_ID") for one in above):
+                self.excluded.update(above)
+
+    def _is_helper(self, pid: int, attached: Collection[int]) -> bool:
+        """Return whether a program only has its variables from a rank, or from a starter."""
+        if self._has(pid, "OUTRIDER_LAUNCHER") and self.launcher_of(pid) is None:
+            return True
+        for ancestor in self._ancestors(pid):
+            if ancestor.pid in attached:
+                return True
+            if ancestor.pid not in self._named:
+                continue
+            if ancestor.pid not in self.excluded:
+                if not ancestor.is_wrapper:
+                    return True
+            elif self._numbering(pid) == self._numbering(ancestor.pid):
+                return True
+        return False
+
+    def _numbering(self, pid: int) -> tuple[str | None, ...]:
+        """Return the variables of which a starter sets at least one for its ranks."""
+        environment = self._processes[pid].environment
+        names = ("RANK", "LOCAL_RANK", "TORCHELASTIC_RUN_ID", "SLURM_PROCID", "SLURM_STEP_ID")
+        return tuple(map(environment.get, names))
+
+    def launcher_of(self, pid: int) -> Process | None:
+        """Return the `outrider run --no-python` that has started a program or its wrapper, if any.
+
+        Other ranks of that launcher are forks of its warm process, whose environment names no rank.
+        So a process with their variables is a helper.
+        """
+        if pid not in self._processes:
+            return None
+        above = (one for one in self._ancestors(pid) if not one.is_wrapper)
+        warm, launcher = next(above, None), next(above, None)
+        if warm is None or warm.may_be_rank or launcher is None or not launcher.is_launcher:
+            return None
+        return launcher
+
+    def _with_wrappers(self, programs: list[int]) -> list[RankProcess]:
+        """Return one rank for each topmost wrapper, and for each program without one."""
+        ranks: dict[int, RankProcess] = {}
+        for pid in sorted(programs, key=self._work):
+            root = self._processes[pid]
+            for ancestor in self._ancestors(pid):
+                if not self._wraps(ancestor, root) or len(self._below[ancestor.pid]) > 1:
+                    break
+                root = ancestor
+            ranks[root.pid] = replace(self._named[pid], wrapper=0 if root.pid == pid else root.pid)
+        return list(ranks.values())
+
+    def _work(self, pid: int) -> tuple[int, int]:
+        process = self._processes[pid]
+        return process.cpu_ticks, -process.start_ticks
+
+    def _wraps(self, parent: Process, child: Process) -> bool:
+        """Return whether a child's parent is a wrapper of the same rank."""
+        if not parent.is_wrapper or parent.pid in self.excluded or child.pid in self._known:
+            return False
+        if parent.may_be_rank:
+            return parent.pid in self._named and (
+                parent.environment.get("SLURM_STEP_ID") == child.environment.get("SLURM_STEP_ID")
+            )
+        # A script that exports the variables itself, which /proc does not show. Schedulers and
+        # interactive shells give what they start a process group of its own.
+        is_by_hand = child.pid in self._named and self._named[child.pid].launcher == "outrider"
+        return is_by_hand and parent.group == child.group != 0
+
+    def _of_main_step(self, ranks: list[RankProcess]) -> list[RankProcess]:
+        """Drop the tasks that run beside the training in its allocation.
+
+        Where torchrun or `outrider run` starts a job's ranks, no other process is one. Of several
+        Slurm steps, the one with most tasks counts, then the busiest; the batch script comes last.
+        """
+        launchers = [one for one in self._processes.values() if one.is_launcher]
+        launched = {(one.user, job_name(one.environment)) for one in launchers}
+        workers = [rank for rank in ranks if self._has(rank.pid, "TORCHELASTIC_RUN_ID")]
+        launched.update((rank.user, rank.job) for rank in workers)
+        tasks = []
+        for rank in ranks:
+            if (rank.user, rank.job) not in launched:
+                tasks.append(rank)
+            elif not self._has(rank.pid, "TORCHELASTIC_RUN_ID"):
+                self.excluded.add(rank.pid)
+        main = {(one.user, one.job): self._step(one) for one in sorted(tasks, key=self._standing)}
+        return workers + [one for one in tasks if self._step(one) == main[one.user, one.job]]
+
+    def _step(self, rank: RankProcess) -> str | None:
+        return self._processes[rank.pid].environment.get("SLURM_STEP_ID")
+
+    def _standing(self, rank: RankProcess) -> tuple[bool, int, tuple[int, int]]:
+        tasks = number_of(self._processes[rank.pid].environment, "SLURM_STEP_NUM_TASKS") or 0
+        return self._step(rank) is not None, tasks, self._work(rank.pid)
+
+    def _one_for_each_rank(self, ranks: list[RankProcess]) -> list[RankProcess]:
+        """Keep the first process of each rank: a later one is a helper that has left its parent."""
+        first: dict[tuple[int, str, str, int, int], RankProcess] = {}
+        for rank in sorted(ranks, key=lambda one: self._processes[one.root].start_ticks):
+            key = (rank.user, rank.job, rank.launch, rank.attempt, rank.rank)
+            if first.setdefault(key, rank) is not rank:
+                self.excluded.add(rank.pid)
+        return list(first.values())
