@@ -10,7 +10,11 @@ nodes counts only where they agree:
   longer runs where it was. Where members know only their own ranks, it may fill a vacant rank.
 - A description that places ranks on other nodes waits until those nodes report the job, too.
 
-Agents with the token that all nodes share are not limited. No I/O; time is an argument.
+An honest agent passes on what its users say, and cannot know whose a job on other nodes is. So a
+node on which another user has a job's name neither joins that job, nor describes one with its
+nodes. Only this rule also holds for agents with the token that all nodes share.
+
+No I/O; time is an argument.
 """
 
 from collections import Counter, OrderedDict, deque
@@ -33,6 +37,8 @@ NOT_FROM_AGENTS: Final = frozenset(
 )
 #: Sources that only witnesses, operators and the configuration have.
 NOT_OF_AGENTS: Final = frozenset({"operator", "witness", "site"})
+#: Sources whose signals come from the processes of a node's users.
+OF_USERS: Final = frozenset({"launcher", "sdk", "page", "agent", "processes"})
 #: Kinds that are read in a log, which may be that of all ranks of a job.
 READ_IN_LOGS: Final = frozenset({"step", "collective_timeout", "collective_error", "rank_error"})
 #: How long a signal waits for the members of its job, seconds. Agents report membership at once.
@@ -75,6 +81,7 @@ class NodeRights:
         jobs: where the ranks of each job are.
         is_silent: returns whether a node sends no heartbeats, as far as this witness can know.
         is_over: returns whether a job no longer runs where its members were.
+        user_of: returns the user who runs a known job; None: that is not known.
 
     Attributes:
         refused: signals that were not let through, by reason.
@@ -87,7 +94,9 @@ class NodeRights:
         jobs: Mapping[str, Job],
         is_silent: Callable[[str], bool],
         is_over: Callable[[str], bool],
+        user_of: Callable[[str], int | None] = lambda job: None,
     ) -> None:
+        self._user_of = user_of
         self._jobs = jobs
         self._is_silent = is_silent
         self._is_over = is_over
@@ -119,7 +128,10 @@ class NodeRights:
         if node is None:
             if signal.kind == "job" and signal.node is not None and signal.job is not None:
                 self._note(signal.node, signal, now)
-            yield signal
+            if self._is_of_other_user(signal):
+                self.refused["foreign_user"] += 1
+            else:
+                yield signal
             return
         own = of_node(signal, node)
         if own is None:
@@ -138,7 +150,7 @@ class NodeRights:
         if job is None or summary.data["same"].get("launch") not in (None, job.launch):
             return False
         if node is None:
-            return True
+            return not self._is_of_other_user(summary)
         if of_node(summary, node) is not summary or node in self._waiting.get(name, ()):
             return False
         slots, ranks = job.slots, summary.data["ranks"]
@@ -197,6 +209,37 @@ class NodeRights:
         if known is None or not 0 <= rank < len(known.slots):
             return False
         return known.slots[rank][0] == node and partner in self._members(job)
+
+    # --- two users with one name ---
+
+    def _is_of_other_user(self, signal: Signal) -> bool:
+        """Return whether a signal comes from another user than its job's, on another node."""
+        name, node = signal.job, signal.node
+        if name is None or node is None or signal.source not in OF_USERS:
+            return False
+        if not (members := self._members(name)) or node in members:
+            return False
+        report = self._reports.get(name, _NO_REPORTS).get(node)
+        user = signal.data.get("user", report.user if report is not None else None)
+        if not self._is_stranger(name, user):
+            return False
+        if signal.kind != "job" or report is None:
+            return True
+        return not self._has_left(name) or self._takes_nodes_of_other_user(name, report)
+
+    def _is_stranger(self, name: str, user: object) -> bool:
+        """Return whether a user is neither a known job's, nor root."""
+        return user != 0 and self._user_of(name) not in (None, user)
+
+    def _takes_nodes_of_other_user(self, name: str, report: JobReport) -> bool:
+        """Return whether a report places ranks where the job's name is another user's."""
+        if not self._is_stranger(name, report.user):
+            return False
+        reports = self._reports[name]
+        return any(
+            (theirs := reports.get(node)) is None or theirs.user != report.user
+            for node in report.nodes & self._members(name)
+        )
 
     # --- two jobs of one name ---
 
@@ -340,13 +383,17 @@ class NodeRights:
             return False  # the node has reported many other jobs since
         members = self._members(name)
         assigned = self.assigned.get(name, ()) if members else ()
+        if node not in members and self._is_stranger(name, report.user):
+            assigned = ()  # a spare has its slot for the job's user
         if not members or node in members or node in assigned:
             return self._is_agreed(name, node, report, waited, members, assigned)
         totals = reports.totals(members, assigned)
         if self._is_vouched_for(name, node, report, totals.of_start(report.start)):
             return self._is_agreed(name, node, report, waited, members, assigned)
         may_replace = totals.outnumbers(report) or self._has_left(name)
-        return may_replace and self._is_agreed(name, node, report, waited, frozenset(), ())
+        if not may_replace or self._takes_nodes_of_other_user(name, report):
+            return False
+        return self._is_agreed(name, node, report, waited, frozenset(), ())
 
     def _has_left(self, name: str) -> bool:
         """Return what `is_over` does, which may look at every node of the job."""
@@ -385,6 +432,8 @@ class NodeRights:
         if any(node in nodes for nodes in same.named):
             return True
         if not report.ranks or max(report.ranks) >= report.world:
+            return False
+        if self._is_stranger(name, report.user):
             return False
         attempts = [
             attempt
