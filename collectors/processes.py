@@ -422,6 +422,9 @@ class Processes(Collector):
 
     def _select(self) -> bool:
         """Watch the ranks among the known processes; return whether one is new."""
+        if self._epoll.poll(0):  # a process has just ended: its exit comes first, in the next call
+            self._discovered_at = float("-inf")
+            return False
         node, only_socket = self.context.node, self.context.section.ranks_of_socket
         self._exclude(pid for pid, one in self._known.items() if self._is_left_behind(one))
         processes = (
@@ -453,7 +456,11 @@ class Processes(Collector):
         ended = self._exits.get((rank.job, rank.attempt, rank.rank)) if rank else None
         if ended is None or process.pid in self._ranks or process.start_ticks > ended.ticks:
             return False
-        return process.parent != ended.parent
+        if process.pid in self._tree.rivals:
+            return True
+        parent = self._known.get(process.parent)
+        is_wrapped = parent is not None and parent.is_wrapper and parent.parent == ended.parent
+        return process.parent != ended.parent and not is_wrapped
 
     def _may_differ(self, process: Process) -> bool:
         """Return whether to read a known process again. Its name costs less than its state."""

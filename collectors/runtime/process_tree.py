@@ -152,6 +152,7 @@ class ProcessTree:
     Attributes:
         ranks: one for each rank.
         excluded: pids of helpers, and of processes that start ranks.
+        rivals: pids of programs that were started like a rank, but are less busy than that one.
     """
 
     def __init__(
@@ -166,6 +167,7 @@ class ProcessTree:
             pid: rank for pid, one in self._processes.items() if (rank := identify_rank(one))
         }
         self.excluded = {pid for pid, one in self._processes.items() if one.is_excluded}
+        self.rivals: set[int] = set()
         self._exclude_starters()
         programs = [
             pid
@@ -322,10 +324,20 @@ class ProcessTree:
         return self._step(rank) is not None, tasks, self._work(rank.pid)
 
     def _one_for_each_rank(self, ranks: list[RankProcess]) -> list[RankProcess]:
-        """Keep the first process of each rank: a later one is a helper that has left its parent."""
-        first: dict[tuple[int, str, str, int, int], RankProcess] = {}
+        """Keep one process of each rank.
+
+        A later one with another parent is a helper that has detached itself. Of those with the
+        first one's parent, such as the containers of a pod, the busiest counts.
+        """
+        same: dict[tuple[int, str, str, int, int], list[RankProcess]] = defaultdict(list)
         for rank in sorted(ranks, key=lambda one: self._processes[one.root].start_ticks):
-            key = (rank.user, rank.job, rank.launch, rank.attempt, rank.rank)
-            if first.setdefault(key, rank) is not rank:
-                self.excluded.add(rank.pid)
-        return list(first.values())
+            same[rank.user, rank.job, rank.launch, rank.attempt, rank.rank].append(rank)
+        kept = []
+        for candidates in same.values():
+            parent = self._processes[candidates[0].root].parent
+            siblings = [one for one in candidates if self._processes[one.root].parent == parent]
+            busiest = max(siblings, key=lambda one: self._work(one.pid))
+            self.rivals.update(one.pid for one in siblings if one is not busiest)
+            self.excluded.update({one.pid for one in candidates} - {one.pid for one in siblings})
+            kept.append(busiest)
+        return kept

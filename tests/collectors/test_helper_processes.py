@@ -22,6 +22,7 @@ from tests.support.launchers import RUN, plain_environment, until
 TASK = {"SLURM_JOB_ID": "7", "SLURM_STEP_ID": "0", "SLURM_PROCID": "0", "SLURM_STEP_NUM_TASKS": "2"}
 COPIED = TASK | {"RANK": "0", "WORLD_SIZE": "2"}
 WORKER = COPIED | {"TORCHELASTIC_RUN_ID": "none"}
+POD = {"KUBERNETES_SERVICE_HOST": "api", "JOB_COMPLETION_INDEX": "0", "JOBSET_NAME": "j"}
 OF_LAUNCHER = WORKER | {"OUTRIDER_LAUNCHER": "1"}
 
 
@@ -71,7 +72,16 @@ SHELL = process(10, 1, TASK, "bash")
             [10],
             id="worker that numbers a helper",
         ),
-        pytest.param([process(10, 1, WORKER), process(11, 1, WORKER)], [10], id="daemon"),
+        pytest.param(
+            [process(10, 5, WORKER), replace(process(11, 1, WORKER), cpu_ticks=9)],
+            [10],
+            id="daemon",
+        ),
+        pytest.param(
+            [process(10, 5, POD, "sidecar"), replace(process(11, 5, POD), cpu_ticks=9)],
+            [11],
+            id="sidecar",
+        ),
         pytest.param(
             [
                 SHELL,
