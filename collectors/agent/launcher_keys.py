@@ -92,7 +92,7 @@ class LauncherKeys:
             connection.request("GET", "/v1/launcher-keys", headers=headers)
             answer = connection.getresponse()
             body = answer.read(_ANSWER_BYTES_MAX)
-        if answer.status == 404:
+        if answer.status in (404, 405):  # the console has a route for other methods on any path
             return ()
         if answer.status != 200:
             raise http.client.HTTPException(f"status {answer.status}")

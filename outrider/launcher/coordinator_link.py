@@ -182,6 +182,47 @@ class LauncherError(Exception):
     """This launcher cannot take part in the job."""
 
 
+class FailedHandshakes:
+    """Explains why a launcher that has yet to join cannot, and decides when it gives up."""
+
+    def __init__(self, secrets: JobSecrets | None, say: Callable[[str], None]) -> None:
+        self._secrets = secrets
+        self._say = say
+        self._say_at: float | None = None
+        #: Since when neither side has waited for a source of secrets.
+        self._settled_t: float | None = None
+
+    def add(self, target: Address, error: AuthenticationError, now: float) -> None:
+        """Note a failure. Raises LauncherError when waiting will not help."""
+        assert self._secrets is not None
+        if isinstance(error, OtherJobError):
+            raise LauncherError(str(error))
+        peer = f"the launcher at {target[0]}:{target[1]}"
+        if isinstance(error, NoCommonSecretError):
+            is_pending = error.is_pending or self._secrets.is_pending
+            text = (
+                f"{peer} has no secret in common with this one ({self._secrets.describe()}): let "
+                "the nodes share OUTRIDER_SNAPSHOTS, or give each the same --secret-file"
+            )
+        else:
+            is_pending = False
+            text = (
+                f"{peer} proves no secret: run the same release on all nodes, or set "
+                f"{SECRET_VARIABLE}=none for all, which leaves the job unprotected"
+            )
+        if self._say_at is None:
+            self._say_at = now + PATIENCE_SECONDS
+        if is_pending:
+            self._settled_t = None
+            if now >= self._say_at:
+                self._say_at = now + 4 * PATIENCE_SECONDS
+                self._say(f"waiting: {text}")
+        elif self._settled_t is None:
+            self._settled_t = now
+        elif now - self._settled_t >= PATIENCE_SECONDS:
+            raise LauncherError(text)
+
+
 class CoordinatorLink:
     """Finds, follows or runs the coordinator.
 
@@ -273,12 +314,13 @@ class CoordinatorLink:
         """Return the launcher that coordinates; one that is taking over is waited for."""
         began = time.monotonic()
         seconds = 2 * TAKEOVER_SECONDS
+        failures = FailedHandshakes(self._secrets, self._say)
         for launcher in itertools.cycle(launchers):
             try:
                 if await _exchange(launcher, Ping(), self._secrets):
                     return launcher
             except NoCommonSecretError as error:  # the job runs, and a source may be slow
-                self._explain(launcher, error, time.monotonic() - began)
+                failures.add(launcher, error, time.monotonic())
                 seconds = self._options.plan.node_seconds
             except AuthenticationError:
                 # A spare's script has the job's setting, unless a launcher of an earlier release
@@ -638,13 +680,12 @@ class CoordinatorLink:
         """
         deadline = time.monotonic() + seconds
         say_at = time.monotonic() + PATIENCE_SECONDS
-        failed_t: float | None = None  # since when all handshakes have failed
+        failures = FailedHandshakes(self._secrets, self._say)
         while not self.over:
             try:
                 connection = asyncio.open_connection(*target, limit=LINE_BYTES_MAX)
                 reader, writer = await asyncio.wait_for(connection, CONNECT_SECONDS)
             except (OSError, TimeoutError) as error:
-                failed_t = None
                 if self._layout.members:
                     return False
                 if time.monotonic() >= say_at:
@@ -657,41 +698,12 @@ class CoordinatorLink:
                         return True
                 except AuthenticationError as error:
                     if not self._layout.members:
-                        now = time.monotonic()
-                        failed_t = failed_t or now
-                        text = self._explain(target, error, now - failed_t)
-                        if now - failed_t >= PATIENCE_SECONDS and now >= say_at:
-                            say_at = now + 4 * PATIENCE_SECONDS
-                            self._say(f"waiting: {text}")
-                        if now >= deadline:
-                            raise LauncherError(text) from None
+                        failures.add(target, error, time.monotonic())
                         await asyncio.sleep(PING_SECONDS)  # thousands may be trying
             if time.monotonic() >= deadline:
                 return False
             await asyncio.sleep(RETRY_SECONDS)
         return True
-
-    def _explain(self, target: Address, error: AuthenticationError, failing_seconds: float) -> str:
-        """Return why a handshake has failed. Raises LauncherError if waiting will not help."""
-        assert self._secrets is not None
-        peer = f"the launcher at {target[0]}:{target[1]}"
-        if isinstance(error, OtherJobError):
-            raise LauncherError(str(error))
-        if isinstance(error, NoCommonSecretError):
-            is_pending = error.is_pending or self._secrets.is_pending
-            text = (
-                f"{peer} has no secret in common with this one ({self._secrets.describe()}): let "
-                "the nodes share OUTRIDER_SNAPSHOTS, or give each the same --secret-file"
-            )
-        else:
-            is_pending = False
-            text = (
-                f"{peer} proves no secret: run the same release on all nodes, or set "
-                f"{SECRET_VARIABLE}=none for all, which leaves the job unprotected"
-            )
-        if failing_seconds >= PATIENCE_SECONDS and not is_pending:
-            raise LauncherError(text)
-        return text
 
     async def _receive(self, channel: Channel) -> bool:
         """Join, and handle the coordinator's messages until the connection ends.

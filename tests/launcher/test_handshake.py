@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 
+from outrider.launcher.coordinator_link import PATIENCE_SECONDS, FailedHandshakes, LauncherError
 from outrider.launcher.handshake import (
     AuthenticationError,
     ClientHandshake,
@@ -113,6 +114,16 @@ def test_a_secret_of_a_later_release_is_left_alone(tmp_path: Path) -> None:
 def test_a_job_whose_name_is_no_folders_has_a_secret_too(tmp_path: Path) -> None:
     path = next(iter(default_sources("../a b", str(tmp_path), "")))
     assert Path(path).parent == tmp_path
+
+
+def test_a_launcher_does_not_give_up_while_its_peer_waits_for_a_secret() -> None:
+    lines: list[str] = []
+    failures = FailedHandshakes(JobSecrets("j", {}), lines.append)
+    for now, is_pending in ((0.0, True), (300.0, True), (301.0, False)):
+        failures.add(("n0", 1), NoCommonSecretError(is_pending=is_pending), now)
+    assert len(lines) == 1
+    with pytest.raises(LauncherError, match="--secret-file"):
+        failures.add(("n0", 1), NoCommonSecretError(is_pending=False), 301.0 + PATIENCE_SECONDS)
 
 
 async def test_a_folder_that_hangs_delays_no_other_source() -> None:
