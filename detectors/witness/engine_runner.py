@@ -414,6 +414,12 @@ class EngineRunner:
             launch=launch,
         )
 
+    def user_of(self, job: str) -> int | None:
+        """Return the user who runs a job; None: the job is unknown, or its description has none."""
+        description = self._job_signals.get(job)
+        user = description.data.get("user") if description is not None else None
+        return user if isinstance(user, int) else None
+
     def restore_job(self, job: Signal) -> None:
         """Take over a job from the ledger, unless this attempt or a later one is known."""
         known = self.jobs.get(job.job or "")

@@ -203,7 +203,10 @@ class Witness:
             self.recent_state.agentless = self.prometheus.agentless
         self.intake = agents.SignalIntake(self.section.nodes_max)
         self.rights = NodeRights(
-            self.engine.jobs, self.recent_state.is_silent, self.recent_state.is_gone
+            self.engine.jobs,
+            self.recent_state.is_silent,
+            self.recent_state.is_gone,
+            self.engine.user_of,
         )
         self.rights.on_wait = lambda signal: self.store.add_signal(signal, waits=True)
         self.routine = RoutineQueue(self._judge, self.clock.monotonic)
