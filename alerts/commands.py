@@ -40,6 +40,7 @@ from outrider.config.alerts import AlertsConfig
 from outrider.config.ledger import LedgerSection
 from outrider.config.site import SiteSection, read_config
 from outrider.errors import InputError
+from outrider.shell_commands import outrider_command
 from outrider.signals import Subject
 
 json_option = click.option("--json", "as_json", is_flag=True, help="Print JSON lines.")
@@ -578,7 +579,7 @@ def print_disabled_targets(targets: list[DisabledTarget]) -> None:
     for one in targets:
         line = (
             f"target {one.target} is disabled since {one.since}: it answered {one.reason}."
-            f" Enable it with `outrider outbox enable {one.target}`"
+            f" Enable it with `{outrider_command('outbox enable', one.target)}`"
         )
         Terminal().print(Text(plain(line)))
 

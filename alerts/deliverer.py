@@ -48,6 +48,7 @@ from outrider.errors import InputError, OutriderError
 from outrider.fleet import leaf_of
 from outrider.incidents import ResultDetail
 from outrider.metrics import METRICS
+from outrider.shell_commands import outrider_command
 from outrider.system.addresses import is_loopback
 from outrider.system.tls import ReloadingContext, certificate_metrics, server_context
 
@@ -419,7 +420,7 @@ class Deliverer:
             elif route.breaker.disabled:
                 reason = (
                     "the target is disabled because it answered 410: enable it with"
-                    f" `outrider outbox enable {row.target}`"
+                    f" `{outrider_command('outbox enable', row.target)}`"
                 )
                 await self._mark_dead(row, reason, "gone")
             elif self._may_send():

@@ -91,6 +91,7 @@ from outrider.protocol.credentials import GENERATION_MAX, NodeKeys
 from outrider.protocol.restart_summaries import RANKS
 from outrider.protocol.step_summaries import STEPS
 from outrider.protocol.wire import Heartbeat
+from outrider.shell_commands import outrider_command
 from outrider.signals import Signal, SignalData
 from outrider.system.clock import Clock, next_multiple
 from outrider.system.tls import ReloadingContext, certificate_metrics, server_context
@@ -722,7 +723,8 @@ def _out_of_service(council: CouncilView, recent: list[StoredIncident]) -> dict[
 def _disabled_targets(controls: list[Control]) -> list[str]:
     """Return a warning for each target that the deliverer disabled."""
     return [
-        f"target {control.key} answered 410 and is disabled: outrider outbox enable {control.key}"
+        f"target {control.key} answered 410 and is disabled: "
+        + outrider_command("outbox enable", control.key)
         for control in controls
         if control.kind == "target_gone"
     ]

@@ -22,6 +22,7 @@ from outrider.protocol.credentials import (
     NodeCredential,
     issue_credential,
 )
+from outrider.shell_commands import outrider_command
 from outrider.system.atomic_files import replace_file
 
 
@@ -156,7 +157,8 @@ class SecuritySection(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_
         path = Path(self.node_credential_file)
         own = [one for one in read_credentials(path) if one.node == node]
         if not own:
-            raise InputError(f"has no credential of {node}: outrider enroll {node}", file=str(path))
+            enroll = outrider_command("enroll", node)
+            raise InputError(f"has no credential of {node}: {enroll}", file=str(path))
         newest = max(own, key=lambda one: one.generation)
         return AgentCredential(newest.token, (newest.heartbeat_key,), newest.generation, newest)
 

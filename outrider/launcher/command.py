@@ -33,6 +33,7 @@ from outrider.rank_environment import (
     number_of,
     start_of,
 )
+from outrider.shell_commands import outrider_command
 from outrider.system.linux import die_with_parent
 
 if TYPE_CHECKING:
@@ -108,7 +109,7 @@ def watched_site(say: Callable[[str], None], log_dir: Path | None = None) -> Ite
                     raise InputError(f"`outrider up` does not start: {lines[-1]}", key="--watch")
                 time.sleep(0.1)
             say(f"this machine is watched; console: {console}")
-            say(f"its state: outrider status --config {folder / 'outrider.toml'}")
+            say(f"its state: {outrider_command('status', config=folder / 'outrider.toml')}")
             yield str(agent)
         finally:
             site.send_signal(signal.SIGTERM)

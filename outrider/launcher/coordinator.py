@@ -40,6 +40,7 @@ from outrider.launcher.messages import (
     ToLauncher,
 )
 from outrider.launcher.repeated_errors import HELPED_SECONDS, incurable_message
+from outrider.shell_commands import outrider_command
 
 #: A launcher whose connection broke may open it again within this time, seconds.
 RECONNECT_SECONDS: Final = 1.0
@@ -516,7 +517,7 @@ class Coordinator:
         if leaving:
             self._finish(failure.code, "all nodes leave", now)
         elif name := incurable_message(failure.error, error_before):
-            why = f"twice with an error that no restart cures (outrider explain {name})"
+            why = f"twice with an error that no restart cures ({outrider_command('explain', name)})"
             self._finish(failure.code, f"{failure.text}, {why}", now)
         elif failed_before is not None and failed_before == self._failed_at_start:
             self._finish(failure.code, f"{failure.text}, twice before the first step", now)

@@ -26,6 +26,7 @@ from outrider.config.witness import HEARTBEAT_PORT, HTTP_PORT
 from outrider.errors import InputError
 from outrider.fleet import Fleet
 from outrider.parsers.hostlist import compress, expand
+from outrider.shell_commands import outrider_command, quote
 from outrider.system.site_commands import scontrol
 from outrider.topology.discovered import DiscoveredSite, to_toml
 from outrider.topology.sources import slurm
@@ -110,7 +111,7 @@ def init(
         click.echo(
             f"wrote {path}; install with: helm install outrider deploy/helm/outrider ", nl=False
         )
-        click.echo(f"--namespace outrider --create-namespace --values {path}")
+        click.echo(f"--namespace outrider --create-namespace --values {quote(path)}")
         return 0
     site = _slurm_nodes() if chosen == "slurm" else DiscoveredSite()
     if nodes is not None:
@@ -147,20 +148,22 @@ def init(
     secrets = path.absolute().parent / "secrets"
     for secret in SECRETS:
         write_secret(secrets / secret)
-    start = f"then start the witnesses (outrider up --config {path})"
+    start = f"then start the witnesses ({outrider_command('up', config=path)})"
     if len(answers.witnesses) > 1:
         start = (
             f"witnesses on several machines need etcd: start it on {compress(answers.witnesses)},"
             " port 2379,\nor change [ledger] endpoints (docs/how-to/witnesses.md);\n"
             "then start the witnesses"
         )
+    store = f"umask 077; cat > {quote(secrets / 'node')}"
+    enroll = [outrider_command("enroll", "NODE", config=path), "| ssh NODE", quote(store)]
     click.echo(
         f"wrote {path} ({counted(len(site.nodes), 'node')}) and {secrets}\n"
         "next: copy both to the same place on every witness. A GPU node gets the file,\n"
         "secrets/viewer and a credential of its own, and no other secret:\n"
-        f"  outrider enroll --config {path} NODE | ssh NODE 'umask 077; cat > {secrets}/node'\n"
+        f"  {' '.join(enroll)}\n"
         f"{start} and agents, and run on each machine\n"
-        f"  outrider doctor --config {path.absolute()}"
+        f"  {outrider_command('doctor', config=path.absolute())}"
     )
     return 0
 

@@ -108,18 +108,8 @@ _WITH_A_VALUE = re.compile(
     r"(?<![\w./-])(?:outrider (?!fence=)[a-z]+|scontrol (?:show|update)|kubectl [a-z]+|scancel|ssh)"
     r"(?: [-\w./]+)*[ =]['\"]?(?:\$?\{|%s)"
 )
-#: Their commands have no names of users, and are still to be built by `outrider_command`.
-_NOT_CONVERTED = {
-    "alerts/commands.py",
-    "alerts/deliverer.py",
-    "detectors/witness/api/operators.py",
-    "detectors/witness/service.py",
-    "outrider/config/security.py",
-    "outrider/explain/command.py",
-    "outrider/launcher/command.py",
-    "outrider/launcher/coordinator.py",
-    "outrider/settings/first_file.py",
-}
+#: It suggests entries of the catalogue, whose names are written as arguments there.
+_WITHOUT_NAMES = ROOT / "outrider/explain/command.py"
 
 
 def with_gaps(node: ast.AST) -> str:
@@ -158,10 +148,10 @@ def test_the_search_finds_a_command_that_is_built_by_hand(source: str) -> None:
 def test_no_command_is_built_without_the_functions_that_quote() -> None:
     packages = ("alerts", "collectors", "dashboards", "detectors", "drills", "outrider")
     found = [
-        (name, command)
+        (str(path.relative_to(ROOT)), command)
         for package in packages
         for path in (ROOT / package).rglob("*.py")
-        if (name := str(path.relative_to(ROOT))) not in _NOT_CONVERTED
+        if path != _WITHOUT_NAMES
         for command in built_by_hand(path.read_text())
     ]
     for path in CONSOLE.glob("*.js"):

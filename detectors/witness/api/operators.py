@@ -41,6 +41,7 @@ from outrider.config.policy import Policy
 from outrider.fleet import Fleet
 from outrider.incidents import OPEN, State
 from outrider.protocol.wire import JsonObject
+from outrider.shell_commands import outrider_command
 
 #: Longest maintenance window, seconds: a forgotten one ends after a day.
 MAINTENANCE_SECONDS_MAX = 86_400.0
@@ -422,7 +423,8 @@ async def check_no_restart_pending(
     if restart is None or job not in status.jobs or status.jobs[job].attempt != restart.attempt:
         return
     if is_pending(restart, policy, ledger.clock.monotonic()):
-        why = f"a restart is under way (`outrider incidents {restart.incident[:SHORT]}`)"
+        show = outrider_command("incidents", restart.incident[:SHORT])
+        why = f"a restart is under way (`{show}`)"
         raise Refusal(409, "restart", f"job {job} is not restarted again: {why}")
 
 
