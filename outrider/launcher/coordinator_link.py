@@ -23,6 +23,7 @@ from typing import Final, TypeVar
 
 import msgspec
 
+from outrider.launcher.awake_clock import AwakeClock
 from outrider.launcher.channel import Channel
 from outrider.launcher.coordinator import Coordinator, Phase
 from outrider.launcher.handshake import (
@@ -243,6 +244,7 @@ class CoordinatorLink:
         introduce: Callable[[], None],
         make_ping: Callable[[], Ping],
     ) -> None:
+        self._clock = AwakeClock()
         self._make_ping = make_ping
         self._options = options
         self._say = say
@@ -307,7 +309,7 @@ class CoordinatorLink:
         return True
 
     def _coordinate(self) -> None:
-        self._coordinator = Coordinator(self._options.plan, self._node, time.monotonic())
+        self._coordinator = Coordinator(self._options.plan, self._node, self._clock.now())
         self._introduce()
 
     async def _coordinator_among(self, launchers: tuple[Address, ...]) -> Address | None:
@@ -350,7 +352,7 @@ class CoordinatorLink:
     def send(self, message: FromLauncher) -> None:
         """Send a message to the coordinator."""
         if self._coordinator is not None:
-            self._dispatch(self._coordinator.observe(self._node, message, time.monotonic()))
+            self._dispatch(self._coordinator.observe(self._node, message, self._clock.now()))
         elif self._up is not None:
             self._up.send(encode(message))
 
@@ -383,7 +385,7 @@ class CoordinatorLink:
         while not self.over:
             await asyncio.sleep(PING_SECONDS)
             coordinator = self._coordinator
-            cut_off = coordinator is not None and not coordinator.has_majority(time.monotonic())
+            cut_off = coordinator is not None and not coordinator.has_majority(self._clock.now())
             if cut_off or not self._layout.attempt:
                 announced = False
                 if (target := await self._find_successor(file)) is not None:
@@ -472,7 +474,7 @@ class CoordinatorLink:
                         node = ""
                         break
                 elif node:
-                    self._dispatch(self._coordinator.observe(node, message, time.monotonic()))
+                    self._dispatch(self._coordinator.observe(node, message, self._clock.now()))
                 else:
                     channel.send(b"\n")  # the answer to `send_once`
                     break
@@ -482,14 +484,14 @@ class CoordinatorLink:
             if node and self._connections.get(node) is channel:
                 del self._connections[node]
                 if self._coordinator is not None:
-                    self._dispatch(self._coordinator.disconnected(node, time.monotonic()))
+                    self._dispatch(self._coordinator.disconnected(node, self._clock.now()))
             await channel.flush(LAST_SECONDS)
             channel.close()
 
     def _admit(self, join: Join, channel: Channel) -> bool:
         """Add a launcher, or answer why it cannot take part."""
         assert self._coordinator is not None
-        out = self._coordinator.observe(join.node, join, time.monotonic())
+        out = self._coordinator.observe(join.node, join, self._clock.now())
         refusals = [message for _, message in out if isinstance(message, Refused)]
         if refusals:
             channel.send(encode(refusals[0]))
@@ -558,13 +560,13 @@ class CoordinatorLink:
                 reason = " ".join(str(error).split()) or f"no answer in {FENCE_SECONDS:g} s"
                 self._say(f"warning: {root}: {reason}: old processes may still write snapshots")
         if coordinator.phase is Phase.PREPARING and coordinator.layout.attempt == attempt:
-            self._dispatch(coordinator.begin(fence, time.monotonic()))
+            self._dispatch(coordinator.begin(fence, self._clock.now()))
 
     async def _tick(self) -> None:
         """Move the coordinator's time on, and send signs of life."""
         for count in itertools.count():
             await asyncio.sleep(TICK_SECONDS)
-            now = time.monotonic()
+            now = self._clock.now()
             if self._coordinator is not None:
                 self._dispatch(self._coordinator.advance(now))
             elif (
@@ -616,7 +618,7 @@ class CoordinatorLink:
 
     def _take_over(self) -> None:
         self._say("this launcher coordinates the job now")
-        now = time.monotonic()
+        now = self._clock.now()
         plan = self._options.plan
         if self.order is not None and self._is_faulty(self._layout.coordinator):
             # Only a few launchers get an order; the others would wait for `SILENT_SECONDS`.
@@ -638,12 +640,12 @@ class CoordinatorLink:
 
         That must reach it before it takes the closed connections for lost nodes.
         """
-        deadline = time.monotonic() + self._options.plan.node_seconds
+        deadline = self._clock.now() + self._options.plan.node_seconds
         while (
             self._coordinator is coordinator
             and former.node not in self._connections
             and former.node not in self._layout.without
-            and (now := time.monotonic()) < deadline
+            and (now := self._clock.now()) < deadline
         ):
             claim = coordinator.claim(self._options.address, self.port, now)
             self._spawn(send_once((former.address, former.port), claim, self._secrets))
@@ -656,7 +658,7 @@ class CoordinatorLink:
         if coordinator is None:
             self.send(claim)
             return
-        own = coordinator.claim(self._options.address, self.port, time.monotonic())
+        own = coordinator.claim(self._options.address, self.port, self._clock.now())
         rival = (claim.address, claim.port)
         if claim.launch != own.launch or rival == (own.address, own.port):
             return
@@ -713,14 +715,15 @@ class CoordinatorLink:
         """
         answered = False
         self._up = channel
-        self._heard_t = time.monotonic()
+        self._heard_t = self._clock.now()
         try:
             await asyncio.wait_for(channel.authenticate(), SILENT_SECONDS)
+            self._heard_t = self._clock.now()
             self._introduce()
             with contextlib.suppress(AuthenticationError):  # a changed line ends the connection
-                while line := await asyncio.wait_for(channel.receive(), SILENT_SECONDS):
+                while line := await self._next_line(channel):
                     answered = True
-                    self._heard_t = time.monotonic()
+                    self._heard_t = self._clock.now()
                     if line.strip():
                         self._handle(decode_to_launcher(line))
         except (OSError, TimeoutError, ValueError, *UNREADABLE):
@@ -730,6 +733,14 @@ class CoordinatorLink:
                 self._up = None
             channel.close()
         return answered
+
+    async def _next_line(self, channel: Channel) -> bytes:
+        """Return the coordinator's next line. Raises TimeoutError if it is silent for too long."""
+        while (seconds := self._heard_t + SILENT_SECONDS - self._clock.now()) > 0:
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(seconds):
+                    return await channel.receive()
+        raise TimeoutError
 
 
 def _job_secrets(options: LaunchOptions) -> JobSecrets | None:
