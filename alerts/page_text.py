@@ -314,7 +314,7 @@ def _warnings(incident: IncidentView) -> str:
             )
     if loop := incident.details.crash_loop:
         lines.append(
-            f"{loop.job} failed {loop.failures} times without a new snapshot;"
+            f"{loop.job} failed {loop.failures} times without progress;"
             " Outrider no longer restarts it."
         )
     if incident.details.approval:
