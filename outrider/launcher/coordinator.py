@@ -50,6 +50,8 @@ SILENT_SECONDS: Final = 5.0
 SILENCE_LIMIT_SECONDS: Final = 60.0
 #: Time for the other ranks' failures to arrive, so that a lost node is known as such, seconds.
 SETTLE_SECONDS: Final = 0.1
+#: Time for the other launchers to leave as well, when a scheduler ends the whole job, seconds.
+LEAVING_SECONDS: Final = 1.0
 #: Time that killed processes may take to disappear before their node is left out, seconds.
 KILL_SECONDS: Final = 10.0
 #: Longest extra wait for ranks that are writing a snapshot, seconds.
@@ -255,7 +257,7 @@ class Coordinator:
             case Leaving():
                 self.nodes[node].leaving = True
                 if self.phase is Phase.RUNNING and node in self._first_ranks:
-                    self._fail(f"{node} leaves: {message.reason}", 143, now)
+                    self._fail(f"{node} leaves: {message.reason}", 143, now, is_planned=True)
             case Ping():
                 if message.writing and self.nodes[node].running == self.layout.attempt:
                     self._on_writing(node, now)
@@ -475,14 +477,23 @@ class Coordinator:
         rank: int = -1,
         trained: bool = True,
         error: str = "",
+        is_planned: bool = False,
     ) -> None:
-        """Record the first failure of the attempt; the later ones follow from it."""
+        """Record the first failure of the attempt; the later ones follow from it.
+
+        Args:
+            is_planned: a scheduler or a person ends a launcher. The site orders nothing for that,
+                and the other ranks must save while those of that node still wait for them.
+        """
         if self._failure is not None:
             return
         site_acts = any(
             node.join.site_acts for node in self.nodes.values() if not node.is_silent(now)
         )
         wait = self.plan.order_seconds if site_acts else SETTLE_SECONDS
+        if site_acts and is_planned and not self._taken_out:
+            site_acts = False
+            wait = LEAVING_SECONDS
         self._failure = Failure(
             t=now,
             decide_t=now + wait,

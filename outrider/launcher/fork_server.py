@@ -20,6 +20,7 @@ import faulthandler
 import gc
 import importlib
 import json
+import math
 import mmap
 import os
 import random
@@ -55,6 +56,8 @@ IGNORED_SIGNALS: Final = (
 STACK_SIGNAL: Final = signal.SIGWINCH
 #: How often the children of a command that was asked to end are checked, seconds.
 CHILDREN_SECONDS: Final = 0.05
+#: How long the launcher may take to pass on a SIGTERM that has already ended a command, seconds.
+SIGTERM_SECONDS: Final = 2.0
 #: Longest accepted line; an environment may have hundreds of kilobytes.
 LINE_BYTES_MAX: Final = 8 << 20
 #: A rank that lived longer did not fail at its start, seconds.
@@ -67,6 +70,7 @@ RANK_NAMES: Final = frozenset({"RANK", "LOCAL_RANK"})
 RANK_READERS: Final = ("lightning", "pytorch_lightning")
 #: Devices of GPUs and other accelerators, which must not be open before a fork.
 DEVICES: Final = ("/dev/nvidia", "/dev/kfd", "/dev/dri/", "/dev/accel", "/dev/habanalabs")
+_TERMINATED: Final = (-signal.SIGTERM, 128 + signal.SIGTERM)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -104,14 +108,14 @@ class ForkedRank:
 
     Attributes:
         code: its exit status; None while it runs.
-        waits_for_children: a command was asked to end. A shell does so at once, while the trainer
-            below it still saves.
+        children_until: until when the children of a command that was asked to end are waited for.
+            A shell ends at once, while the trainer below it still saves. Monotonic seconds.
     """
 
     start: RankStart
     began_t: float
     code: int | None = None
-    waits_for_children: bool = False
+    children_until: float = -math.inf
 
 
 class ForkServer:
@@ -134,7 +138,7 @@ class ForkServer:
     def run(self) -> RankStart | None:
         """Serve until the launcher is gone. In a forked rank, return what it has to run."""
         while True:
-            ending = any(rank.waits_for_children for rank in self._ranks.values())
+            ending = any(rank.children_until > -math.inf for rank in self._ranks.values())
             seconds = CHILDREN_SECONDS if ending else None
             select.select([self._control.fileno(), self._wake_read], [], [], seconds)
             with contextlib.suppress(BlockingIOError):
@@ -197,8 +201,13 @@ class ForkServer:
             while (ended := os.waitpid(-1, os.WNOHANG))[0]:
                 if rank := self._ranks.get(ended[0]):
                     rank.code = os.waitstatus_to_exitcode(ended[1])
+                    # Slurm signals the command itself, possibly before the launcher.
+                    if rank.start.kind == "command" and rank.code in _TERMINATED:
+                        soon = time.monotonic() + SIGTERM_SECONDS
+                        rank.children_until = max(rank.children_until, soon)
         for pid, rank in list(self._ranks.items()):
-            if rank.code is None or (rank.waits_for_children and _signal_group(pid, 0)):
+            waits = time.monotonic() < rank.children_until
+            if rank.code is None or (waits and _signal_group(pid, 0)):
                 continue
             del self._ranks[pid]
             _signal_group(pid, signal.SIGKILL)  # data loaders and other children of the rank
@@ -213,7 +222,7 @@ class ForkServer:
                 number in (signal.SIGTERM, signal.SIGINT) and rank.start.kind == "command"
             )
             if ends_command or number in (signal.SIGKILL, signal.SIGINT):
-                rank.waits_for_children = ends_command
+                rank.children_until = math.inf if ends_command else -math.inf
                 if _signal_group(pid, number):  # just after the fork it has no group of its own
                     continue
             if rank.code is None:

@@ -381,6 +381,16 @@ def test_cancelled_job_is_not_restarted() -> None:
     assert job.coordinator.exit_code == 143
 
 
+def test_the_ranks_are_stopped_soon_when_one_launcher_leaves() -> None:
+    """No order comes for an evicted pod, whose shard is of no use without those of the others."""
+    job = SimulatedJob(nodes=2, spares=1)
+    job.launchers["n0"].site_acts = True
+    job.introduce(job.launchers["n0"])
+    job.send("n1", Leaving(reason="SIGTERM"))
+    job.wait(2)
+    assert job.running_on == ("n0", "n2")
+
+
 def test_second_launcher_of_a_node_and_other_jobs_are_refused() -> None:
     job = SimulatedJob(nodes=2)
     twin = Join(job="j", node="n1", address="n1", port=1, ranks=2, master_port=1)

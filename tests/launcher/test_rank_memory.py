@@ -177,10 +177,12 @@ def test_signal_waits_for_a_writer_only_while_it_makes_progress(
 
 
 @pytest.mark.real
-def test_second_signal_kills_a_writer(start: Start) -> None:
+def test_second_ctrl_c_kills_a_writer(start: Start) -> None:
     process = start(slow_writer(notes=10_000), "--shutdown-timeout=0.5")
     assert process.stdout.readline() == "ready\n"
     process.terminate()
     assert any("still being written" in line for line in process.stderr)
+    process.send_signal(signal.SIGINT)
+    assert any("a second Ctrl-C" in line for line in process.stderr)
     process.send_signal(signal.SIGINT)
     assert end(process)[:2] == (130, "")

@@ -1,10 +1,15 @@
-"""A scheduler's signals leave the ranks their time to save; a person's second Ctrl-C does not."""
+"""A scheduler's signals cost a job nothing; only a person's second Ctrl-C kills it at once."""
 
+import os
 import signal
+import sys
+import time
 
 import pytest
 
-from tests.support.launchers import Start, end
+from drills.harness.ports import free_port
+from outrider.launcher.coordinator_link import SILENT_SECONDS
+from tests.support.launchers import Start, end, is_open, until
 
 pytestmark = pytest.mark.real
 
@@ -63,3 +68,42 @@ def test_second_ctrl_c_kills_at_once(start: Start) -> None:
     status, output, errors = end(process)
     assert (status, output) == (130, "")
     assert "a second Ctrl-C kills them" in errors
+
+
+def test_a_trainer_saves_although_its_shell_is_signalled_before_the_launcher(start: Start) -> None:
+    script = """
+        import os, signal, time
+        signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTERM})
+        shell = os.getppid()
+        launcher = int(input())
+        os.kill(shell, signal.SIGTERM)
+        while os.path.exists(f"/proc/{shell}"):
+            time.sleep(0.001)
+        os.kill(launcher, signal.SIGTERM)
+        signal.sigwait({signal.SIGTERM})
+        print("saved")
+    """
+    process = start(script, "--no-python", "sh", "-c", f'{sys.executable} "$0"; echo end')
+    process.stdin.write(f"{process.pid}\n")
+    process.stdin.flush()
+    assert end(process)[:2] == (143, "saved\n")
+
+
+def test_launchers_that_were_suspended_together_keep_their_connection(start: Start) -> None:
+    script = "print('ready', flush=True); input()"
+    port = free_port()
+    common = ("--nnodes=2", f"--rdzv-endpoint=127.0.0.1:{port}", "--max-restarts=0")
+    launchers = [start(script, *common, "--node=n0")]
+    until(lambda: is_open(port))
+    launchers.append(start(script, *common, "--node=n1"))
+    for launcher in launchers:
+        assert "ready" in launcher.stdout.readline()
+        os.kill(launcher.pid, signal.SIGSTOP)
+    time.sleep(SILENT_SECONDS + 1)
+    for launcher in reversed(launchers):
+        os.kill(launcher.pid, signal.SIGCONT)
+        launcher.stdin.write("\n")
+        launcher.stdin.flush()
+    results = [end(launcher) for launcher in launchers]
+    assert [status for status, _, _ in results] == [0, 0], results
+    assert "lost the coordinator" not in results[1][2]
