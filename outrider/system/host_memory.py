@@ -1,0 +1,109 @@
+"""How much memory a process can still take, on its machine and in its control groups."""
+
+import contextlib
+import math
+import re
+from collections.abc import Iterator
+from pathlib import Path, PurePosixPath
+from typing import Final, NamedTuple
+
+_FILE_SYSTEMS_IN_MEMORY: Final = ("tmpfs", "ramfs", "devtmpfs")
+
+
+class _Controller(NamedTuple):
+    """Files of the memory controller. Source: `admin-guide/cgroup-v2.rst`, `cgroup-v1/memory.rst`.
+
+    Attributes:
+        cache: keys of `memory.stat` for cached files, which count as used but can be reclaimed.
+    """
+
+    limits: tuple[str, ...]
+    usage: str
+    cache: tuple[str, ...]
+
+
+_CONTROLLERS: Final = {
+    "cgroup2": _Controller(
+        ("memory.max", "memory.high"), "memory.current", ("active_file", "inactive_file")
+    ),
+    "cgroup": _Controller(
+        ("memory.limit_in_bytes",),
+        "memory.usage_in_bytes",
+        ("total_active_file", "total_inactive_file"),
+    ),
+}
+
+
+class _Mount(NamedTuple):
+    """A line of `mountinfo`; `root` is the folder of the file system that is seen at `point`."""
+
+    root: str
+    point: Path
+    kind: str
+    options: list[str]
+
+
+def free_bytes(proc: Path = Path("/proc")) -> float:
+    """Return the least of the machine's available memory and what each group's limit leaves.
+
+    Slurm and systemd set the limit on a group above the process's own. Infinity: nothing is known.
+    """
+    found = [math.inf]
+    with contextlib.suppress(OSError, ValueError, IndexError):
+        text = (proc / "meminfo").read_text()
+        found.append(1024 * int(text.partition("MemAvailable:")[2].split()[0]))
+    for folder, controller in _groups(proc):
+        for name in controller.limits:
+            with contextlib.suppress(OSError, ValueError):  # no such file, or `max`
+                limit = int((folder / name).read_text())
+                found.append(limit - _used_bytes(folder, controller))
+    return max(0, min(found))
+
+
+def is_in_memory(folder: Path, proc: Path = Path("/proc")) -> bool:
+    """Return whether the files in a folder are kept in the machine's memory."""
+    real = folder.resolve()
+    above = [one for one in reversed(_mounts(proc)) if real.is_relative_to(one.point)]
+    nearest = max(above, key=lambda one: len(one.point.parts), default=None)
+    return nearest is not None and nearest.kind in _FILE_SYSTEMS_IN_MEMORY
+
+
+def _used_bytes(folder: Path, controller: _Controller) -> int:
+    used = int((folder / controller.usage).read_text())
+    with contextlib.suppress(OSError):
+        for line in (folder / "memory.stat").read_text().splitlines():
+            key, _, value = line.partition(" ")
+            if key in controller.cache:
+                used -= int(value)
+    return used
+
+
+def _groups(proc: Path) -> Iterator[tuple[Path, _Controller]]:
+    """Yield the folders of this process's memory groups, and of all visible ones above them."""
+    own = {}
+    with contextlib.suppress(OSError, ValueError):
+        for line in (proc / "self/cgroup").read_text().splitlines():
+            _, names, path = line.split(":", 2)
+            if not names or "memory" in names.split(","):
+                own["cgroup" if names else "cgroup2"] = PurePosixPath(path)
+    for mount in _mounts(proc):
+        if mount.kind in own and (mount.kind == "cgroup2" or "memory" in mount.options):
+            group = own[mount.kind]
+            below = group.relative_to(mount.root) if group.is_relative_to(mount.root) else Path()
+            for one in (below, *below.parents):
+                yield mount.point / one, _CONTROLLERS[mount.kind]
+
+
+def _mounts(proc: Path) -> list[_Mount]:
+    """Return the mounts in their order. Source: proc_pid_mountinfo(5)."""
+    found = []
+    with contextlib.suppress(OSError, IndexError):
+        for line in (proc / "self/mountinfo").read_text(errors="surrogateescape").splitlines():
+            before, _, after = (part.split(" ") for part in line.partition(" - "))
+            root, point = map(_unescaped, before[3:5])
+            found.append(_Mount(root, Path(point), after[0], after[-1].split(",")))
+    return found
+
+
+def _unescaped(path: str) -> str:
+    return re.sub(r"\\([0-7]{3})", lambda match: chr(int(match[1], 8)), path)
