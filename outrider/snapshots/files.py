@@ -1,11 +1,11 @@
-"""A job's shared files: durable, and readable for its other users whatever the umask is."""
+"""A job's shared files: durable, and with the mode that the writer's umask gives."""
 
 import os
 import time
 from collections.abc import Iterable
 from pathlib import Path
 
-from outrider.system.atomic_files import replacing, sync_folder, temporary_beside
+from outrider.system.atomic_files import replace_file, sync_folder, temporary_beside
 
 Chunk = bytes | memoryview
 #: A long file is synced on the way, each time as much as the storage takes in about this time. A
@@ -14,7 +14,6 @@ _SYNC_SECONDS = 1.0
 #: Bounds of the bytes between two syncs, and how much they may grow from one to the next.
 _UNSYNCED_BYTES = (4 << 20, 512 << 20)
 _GROWTH = 4
-_MODE = 0o644
 
 
 def write_new(path: Path, chunks: Iterable[Chunk]) -> None:
@@ -24,9 +23,8 @@ def write_new(path: Path, chunks: Iterable[Chunk]) -> None:
         FileExistsError: the name exists already; that file is left alone.
         OSError: no space, no permission, no folder.
     """
-    with temporary_beside(path, private=True) as (file, name):
+    with temporary_beside(path) as (file, name):
         _write_syncing(file.fileno(), chunks)
-        os.fchmod(file.fileno(), _MODE)
         os.fsync(file.fileno())
         file.close()
         os.link(name, path)
@@ -35,9 +33,7 @@ def write_new(path: Path, chunks: Iterable[Chunk]) -> None:
 
 def replace(path: Path, content: bytes) -> None:
     """Write `content` to `path` in one step, replacing an existing file."""
-    with replacing(path, durable=True) as file:
-        file.write(content)
-        os.fchmod(file.fileno(), _MODE)
+    replace_file(path, content, durable=True)
 
 
 def _write_syncing(descriptor: int, chunks: Iterable[Chunk]) -> None:

@@ -77,6 +77,15 @@ def _check_within(folder: Path, allowed: tuple[str, ...]) -> None:
                 )
 
 
+def _adopt_umask(folder: Path) -> None:
+    """Write as the ranks do, not with the agent's umask: the mode of their record shows theirs."""
+    from outrider.snapshots.run_record import NAME
+
+    with contextlib.suppress(OSError):
+        mask = ~(folder / NAME).stat().st_mode & 0o066
+        os.umask(mask | (mask & 0o044) >> 2)  # who may not read may not enter a folder either
+
+
 def write_lost_rank(lost: LostRank) -> Path | None:
     """Write the newest copy, and the one before if the other ranks have that step.
 
@@ -132,6 +141,7 @@ def main(arguments: str) -> int:
         **given | {key: tuple(one) for key, one in given.items() if isinstance(one, list)}
     )
     try:
+        _adopt_umask(Path(lost.root, lost.job))
         manifest = write_lost_rank(lost)
     except (OutriderError, OSError, ValueError) as error:
         print(f"outrider: copy of lost rank {lost.slot} of {lost.job}: {error}", file=sys.stderr)
