@@ -129,6 +129,10 @@ class OutriderCallback(Callback):  # type: ignore[misc]
         if self._run is not None:
             self._run.handle_exception(exception)
 
+    def on_train_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
+        """Save the last step, before Lightning moves the model off its device."""
+        self._run.save_last_step()
+
     def on_fit_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """End the run."""
         self._run.close()

@@ -174,6 +174,7 @@ class CopyArea:
 
     Attributes:
         room: capacity of one copy, bytes.
+        halves: how many may be written, from the first on.
     """
 
     def __init__(self, memory: mmap.mmap) -> None:
@@ -182,6 +183,7 @@ class CopyArea:
             raise ValueError(f"not a copy area of version {VERSION}")
         self.memory = memory
         self.room: int = room
+        self.halves = 2
 
     @classmethod
     def open(cls, file: SharedFile) -> "CopyArea":
@@ -199,6 +201,11 @@ class CopyArea:
         memory = mmap.mmap(-1, area_bytes(copy_bytes))
         _HEADER.pack_into(memory, 0, MAGIC, VERSION, 0, copy_bytes)
         return cls(memory)
+
+    @property
+    def usable_bytes(self) -> int:
+        """The offset at which the halves end that may be written."""
+        return half_offset(self.room, self.halves)
 
     def set_send_every(self, steps: int) -> None:
         """Have the agent hold and send the copies at this interval only; 0: send each."""

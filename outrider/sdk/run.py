@@ -55,6 +55,8 @@ from outrider.snapshots.restore import newest_step
 
 #: More steps than gradients are accumulated over.
 _STEPS_WITHOUT_OPTIMIZER: Final = 1000
+#: After so many steps without an optimizer, and then twice as many, the state is looked at.
+_IDLE_STEPS_FIRST: Final = 8
 _LOSS: Final = cells.FIGURES.index("loss")
 _NORM: Final = cells.FIGURES.index("grad_norm")
 
@@ -120,8 +122,7 @@ class Run:
             device=self._device,
             steps=self._device_steps,
             facts=self._facts,
-            attempt=identity.attempt,
-            launcher_file=identity.copies,
+            identity=identity,
         )
         self.writer = SnapshotWriter(self.copier, self._publish_node)
         self._holders = StateHolders(identity.slot, identity.world, differ=self._ranks_differ())
@@ -175,6 +176,7 @@ class Run:
         self._ran_to_end = False
         self._has_trained = False
         self._optimizer_ran = False
+        self._idle_steps_checked = _IDLE_STEPS_FIRST
         self._scaler_updates = 0
         self._diverged = False
         #: The next step at whose end the state is checked and recorded.
@@ -442,6 +444,9 @@ class Run:
             self._odd_steps.replayed = self._resumer.replayed
             if saved is None:
                 return None
+            boundary = self._progress.boundary
+            stamp = self._state.stamp(self._state.small.capture())
+            self._progress.boundary = boundary._replace(stamp=stamp)
             if self._runs_behind:
                 self._device_steps.step_ended(saved.step, self._device.mark())
             held = int.from_bytes(self._resumer.proof[:7])  # it fits a signed 64-bit number
@@ -550,9 +555,6 @@ class Run:
         self._publish_state()
         is_saved = step <= max(self._snapshotter.written, progress.restored_on_disk)
         if is_saved or not self.plan.saves_at_end:
-            return
-        if self._state.version() != progress.boundary.version and self.copier.newest(step) is None:
-            info("the last step is not saved: the script has changed the model since")
             return
         deadline = time.monotonic() + self.plan.limits.patience_seconds
         while self._replica_check and self._holders.found.step < 0 and time.monotonic() < deadline:
@@ -704,8 +706,6 @@ class Run:
         progress.observe(self.changes.unchanged, work.stage, self._reference.loss_at(step))
 
     def _save_if_due(self, step: int) -> None:
-        if self._state.outdated:
-            self._state.list_tensors()
         due = self._periodic.may_be_due(step)
         common = due and self._periodic.is_common(step)
         if step >= self._check_step or (common and self._replica_check is not None):
@@ -759,17 +759,35 @@ class Run:
         self._optimizer_ran = False
         if (end := self.loop.step_ended(step, can_be_saved=changed)) is not None:
             losses = tuple(self._losses.recent)
+            stamp = self._state.stamp(end.small, samples=not self._device.is_capturing())
             ended = self._device.mark() if self._runs_behind else None
             if ended is not None:
                 self._device_steps.step_ended(step, ended)
-            self._progress.boundary = Boundary(step, *end, loss, losses, self._state.version())
+            self._progress.boundary = Boundary(step, *end, loss, losses, stamp)
             return ended
+        if step - self._progress.boundary.step >= self._idle_steps_checked:
+            self._idle_steps_checked *= 2
+            self._report_unseen_updates()
         if step >= _STEPS_WITHOUT_OPTIMIZER and self._progress.boundary.step < 0:
             warn_once(
                 "no optimizer",
                 f"nothing was saved yet: the attached optimizer has not run in {step + 1} steps",
             )
         return None
+
+    def _report_unseen_updates(self) -> None:
+        """Warn if steps without an optimizer do more than accumulate gradients."""
+        boundary = self._progress.boundary
+        if boundary.stamp is None or self._device.is_capturing():
+            return
+        groups = self._state.tensor_groups()
+        stamp = boundary.stamp
+        if why := stamp.why_written(groups) or stamp.why_other_values(groups):
+            warn_once(
+                "unseen updates",
+                f"the steps after step {boundary.step} are not saved: {why}. Capture a graph of "
+                "the optimizer after `attach`, and attach every optimizer",
+            )
 
     def _check_state(self, step: int) -> None:
         """Check after the first optimizer step whether the state can be saved.

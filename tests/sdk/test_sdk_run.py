@@ -259,11 +259,12 @@ def test_a_published_snapshot_holds_the_last_finished_step(job, agent, tmp_path)
 def test_a_resume_says_that_parameters_were_overwritten_before_the_copy(
     job, tmp_path, sdk_log, swaps
 ):
+    """Earlier releases made such copies, and marked them."""
     one = job(rank(tmp_path), saves_at_end=True)
-    one.train(3)
     if swaps:
-        one.model.load_state_dict({key: 2 * x for key, x in one.model.state_dict().items()})
-    assert one.run.copier.copy("test", seconds=1.0).step == 2
+        facts = one.run.copier._facts
+        one.run.copier._facts = lambda: facts() | {"overwritten": True}
+    one.train(3)
     one.run.close()
     again = job(rank(tmp_path), restore=True)
     again.train(1)

@@ -14,6 +14,7 @@ calls are those of `torch.get_device_module`, which all supported versions of to
 import contextlib
 import math
 import time
+import weakref
 from collections.abc import Callable, Iterable, Iterator
 from typing import Any, Final, Protocol
 
@@ -102,7 +103,7 @@ class CopyDevice(Protocol):
         ...
 
     def prepare(self, area: CopyArea) -> None:
-        """Prepare a copy area, once, before it is needed."""
+        """Prepare a copy area before it is needed, and again when more of it has memory."""
         ...
 
     def close(self, seconds: float) -> None:
@@ -237,7 +238,8 @@ class StreamDevice:
         graph_captures.watch(module)
         self._module = module
         self._streams = {one: _CopyStream(module, one) for one in devices}
-        self._pinning: Pinning | None = None
+        self._pinnings: list[Pinning] = []
+        self._pinned_bytes: weakref.WeakKeyDictionary[CopyArea, int] = weakref.WeakKeyDictionary()
         self._last_mark = Mark(())
         self.first = next(iter(self._streams))
 
@@ -266,14 +268,19 @@ class StreamDevice:
         return bool(getattr(self._module, "is_current_stream_capturing", bool)())
 
     def prepare(self, area: CopyArea) -> None:
-        """Pin the area for as long as it is referred to, or until `close`."""
-        self._pinning = Pinning(self._module, self.first.index, area)
-        if why := self._pinning.failure:
+        """Pin the area's memory for as long as the area is referred to, or until `close`."""
+        if not (part := range(self._pinned_bytes.get(area, 0), area.usable_bytes)):
+            return
+        self._pinned_bytes[area] = part.stop
+        pinning = Pinning(self._module, self.first.index, area, part)
+        self._pinnings = [*(one for one in self._pinnings if one.is_active), pinning]
+        if why := pinning.failure:
             warn_once("pinned", f"the copy area could not be pinned ({why}): copies will be slower")
 
     def close(self, seconds: float) -> None:
-        if self._pinning is not None:
-            self._pinning.release(seconds)
+        deadline = time.monotonic() + seconds
+        for pinning in self._pinnings:
+            pinning.release(max(0.0, deadline - time.monotonic()))
 
     @contextlib.contextmanager
     def reading(self) -> Iterator[None]:

@@ -24,11 +24,15 @@ _PORTABLE: Final = 1
 class Pinning:
     """Keeps an area pinned until it is dropped or `release` is called.
 
+    Args:
+        part: the offsets of the bytes to pin; None: all.
+
     Attributes:
         failure: why it is not pinned; empty: it is.
     """
 
-    def __init__(self, module: Any, index: int, area: CopyArea) -> None:
+    def __init__(self, module: Any, index: int, area: CopyArea, part: range | None = None) -> None:
+        self._part = part or range(len(area.memory))
         self._module = module
         self._index = index
         self._answer: queue.SimpleQueue[str] = queue.SimpleQueue()
@@ -43,6 +47,11 @@ class Pinning:
         except queue.Empty:
             self.failure = f"the device has not answered in {_PIN_SECONDS_MAX:.0f} s"
 
+    @property
+    def is_active(self) -> bool:
+        """Whether memory is pinned, or about to be."""
+        return self._thread.is_alive()
+
     def release(self, seconds: float) -> None:
         """Unpin the area, and wait for that for at most `seconds`."""
         self._dropped.put(None)
@@ -55,9 +64,9 @@ class Pinning:
             self._answer.put("this kind of device has no call for it")
             return
         try:
-            address = ctypes.addressof(ctypes.c_char.from_buffer(memory))
+            address = ctypes.addressof(ctypes.c_char.from_buffer(memory, self._part.start))
             with graph_captures.held_off(None), module.device(self._index):
-                code = int(module.cudart().cudaHostRegister(address, len(memory), _PORTABLE))
+                code = int(module.cudart().cudaHostRegister(address, len(self._part), _PORTABLE))
             self._answer.put(f"error {code} of the device" if code else "")
             if not code:
                 self._dropped.get()

@@ -3,7 +3,8 @@
 A copy needs no collective, and no lock that the training thread would wait for. The motion mark is
 read before and after: if the optimizer changed the state meanwhile, the copy is made again. Both
 halves of the copy area hold complete copies most of the time. The half that is being written to
-disk is never overwritten, nor is the newest copy otherwise.
+disk is never overwritten, nor is the newest copy otherwise. Changes that no optimizer has announced
+are found by the step's stamp (`outrider.sdk.state.stamp`), and the copy is refused.
 
 A doubted step (`device_steps`) is copied like every other by a rank that copies each step, but its
 half stays labelled `writing` until a later step has vouched for it.
@@ -23,13 +24,18 @@ from outrider.sdk.devices.device import CopyDevice
 from outrider.sdk.log import warn_once
 from outrider.sdk.save import launcher_area
 from outrider.sdk.save.device_steps import DeviceSteps, LeftBehind
+from outrider.sdk.save.launcher_area import AreaOnDisk, RankArea
+from outrider.sdk.save.memory_claims import NoMemoryError
+from outrider.sdk.settings import RankIdentity
 from outrider.sdk.state import small_objects
 from outrider.sdk.state.frozen import byte_tensor
 from outrider.sdk.state.host_values import HostValues
+from outrider.sdk.state.stamp import Role
 from outrider.sdk.state.state_check import position_digest
 from outrider.sdk.state.training_state import TrainingState
 from outrider.sdk.watch.progress import Boundary, Progress
 from outrider.snapshots.errors import SnapshotError
+from outrider.snapshots.layout import job_folder
 from outrider.snapshots.manifest import RankFacts, ShardFacts
 from outrider.snapshots.shard import ShardLayout, StateDict, copy_pairs, lay_out
 
@@ -42,6 +48,10 @@ _ATTEMPTS: Final = 8
 #: The training thread waits for a device for this time, and for that of some steps.
 _DEVICE_SECONDS: Final = 30.0
 _DEVICE_STEPS: Final = 8
+#: Causes of copies that are written at once. Others are made in case they will be needed.
+_FOR_SNAPSHOTS: Final = ("periodic", "final", "publish", "alone")
+#: What a run's last copy takes as the script has left it: an average is often updated after a step.
+_AVERAGES: Final[tuple[Role, ...]] = ("untrained", "extra")
 
 
 class AreaTooSmallError(SnapshotError):
@@ -50,6 +60,16 @@ class AreaTooSmallError(SnapshotError):
 
 class StateChangingError(SnapshotError):
     """The training changes the state too often for a copy beside it."""
+
+
+class StateChangedError(StateChangingError):
+    """The tensors no longer hold the last finished step."""
+
+    def __init__(self, step: int, why: str) -> None:
+        super().__init__(
+            f"after step {step} {why}, so that step cannot be copied any more. Change the state "
+            "inside `run.step()`, after the attached optimizer's `step()`"
+        )
 
 
 class DoubtedStepError(SnapshotError):
@@ -65,8 +85,7 @@ class Copier:
         device: how tensors are copied.
         steps: which of them the device holds.
         facts: describes this rank, for the entry beside a shard.
-        attempt: which start of the job.
-        launcher_file: the area that the launcher keeps, for use without an agent's; empty: none.
+        identity: of this rank.
 
     Attributes:
         requested: cause of a copy that the training thread shall make at the end of its next step
@@ -83,20 +102,23 @@ class Copier:
         device: CopyDevice,
         steps: DeviceSteps,
         facts: Callable[[], RankFacts],
-        attempt: int,
-        launcher_file: str = "",
+        identity: RankIdentity,
     ) -> None:
-        self._launcher_file = launcher_file
+        self._identity = identity
         self._state = state
         self._progress = progress
         self._device = device
         self.steps = steps
         self._facts = facts
-        self._attempt = attempt
+        self._attempt = identity.attempt
         self._area: CopyArea | None = None
         self._lock = threading.Lock()
         self.same_area = threading.Lock()
         self._pinned: dict[int, int] = {}
+        #: Held while a half is pinned, or chosen for a new copy.
+        self._pin_lock = threading.Lock()
+        #: By half, the `taken_ns` of the last copy that was begun in it.
+        self._begun_ns: dict[int, int] = {}
         #: By half: name, offset and version of the buffers in it, which need no new copy.
         self._buffers: dict[int, set[tuple[str, int, int | None]]] = {}
         #: The last copy that is complete, but of a doubted step.
@@ -158,14 +180,18 @@ class Copier:
         except Exception as error:
             warn_once("prepare", f"the copy area could not be prepared: {error!r}")
         with self.same_area, self._lock:
-            self._area = self._without_earlier_run(area)
-            self._buffers = {}
+            self._set_area(self._without_earlier_run(area))
 
     def leave_area(self) -> None:
         """Find another area for the next copy: the agent has no room for the state."""
         with self.same_area, self._lock:
-            self._area = None
+            self._set_area(None)
+
+    def _set_area(self, area: CopyArea | None) -> None:
+        with self._pin_lock:
+            self._area = area
             self._buffers = {}
+            self._begun_ns = {}
 
     def _without_earlier_run(self, area: CopyArea) -> CopyArea:
         """Discard what another `attach` of this process has left in an area."""
@@ -174,7 +200,9 @@ class Copier:
                 area.mark(Label(half=label.half))
         return area
 
-    def copy(self, cause: str, *, seconds: float, queue_seconds: float = 0.0) -> Label:
+    def copy(
+        self, cause: str, *, seconds: float, queue_seconds: float = 0.0, is_last: bool = False
+    ) -> Label:
         """Return a complete copy of the last finished step, made now unless there is one.
 
         Beside the training, that is the last step that the device has finished.
@@ -183,6 +211,7 @@ class Copier:
             cause: for the label; at most 32 characters.
             seconds: how long to try while the state is changing. 0, for the training thread: once.
             queue_seconds: how much longer to wait for another thread's copy.
+            is_last: the run ends, and the training thread calls.
 
         Raises:
             SnapshotError: there is nothing to save yet, the state kept changing, or it cannot be
@@ -193,6 +222,8 @@ class Copier:
             seconds or self.steps.wait_for(self._progress.boundary.step, self.patience_seconds())
         ):
             raise SnapshotError("the device has not finished the step")
+        if is_last and not self._device.mark().wait(self.patience_seconds()):
+            raise SnapshotError("the device has not finished what followed the step")
         deadline = time.monotonic() + seconds
         if not self._lock.acquire(timeout=seconds + queue_seconds):
             raise SnapshotError("another copy is being made")
@@ -204,7 +235,7 @@ class Copier:
                     return label
                 motion = self._progress.page.motion
                 if not motion & 1 and self.steps.settled():
-                    label = self._copy_once(cause, motion)
+                    label = self._copy_once(cause, motion, ignored=_AVERAGES if is_last else ())
                 elif seconds and (left := self.steps.left_behind()) is not None:
                     label = self._copy_left_behind(cause, left)
                 if label is not None:
@@ -312,6 +343,14 @@ class Copier:
         """Protect a half from being overwritten."""
         self._pinned[half] = self._pinned.get(half, 0) + 1
 
+    def pin_copy(self, label: Label) -> CopyArea | None:
+        """Pin a copy's half and return its area; None: a newer copy is taking its place."""
+        with self._pin_lock:
+            if self._area is None or self._begun_ns.get(label.half) != label.taken_ns:
+                return None
+            self.pin(label.half)
+            return self._area
+
     def unpin(self, half: int) -> None:
         """Undo one `pin`."""
         self._pinned[half] -= 1
@@ -319,7 +358,11 @@ class Copier:
             del self._pinned[half]
 
     def _copy_once(
-        self, cause: str, motion: int, on_launched: Callable[[], None] | None = None
+        self,
+        cause: str,
+        motion: int,
+        on_launched: Callable[[], None] | None = None,
+        ignored: tuple[Role, ...] = (),
     ) -> Label | None:
         """Return a complete copy; None if the state changed meanwhile."""
         boundary = self._progress.boundary
@@ -334,8 +377,9 @@ class Copier:
             layout = self._lay_out(boundary)
         except RuntimeError:  # a dict grew during iteration: the optimizer made its first moments
             return None
-        # Only a copy beside the training is useless in private memory; a snapshot's is written.
-        area = self._area_for(layout.total_bytes, outliving=on_launched is not None)
+        if not self._is_untouched(boundary, motion, ignored):
+            return None
+        area = self._area_for(layout.total_bytes, cause, outliving=on_launched is not None)
         if self._progress.page.motion != motion:  # the older copy need not be given up for this
             return None
         label = self._begin(area, boundary.step, layout, cause)
@@ -349,16 +393,55 @@ class Copier:
         )
         if on_launched is None:
             self._device.finish()
-        is_untouched = self._progress.page.motion == motion
-        if on_launched is not None:
-            if is_untouched:
+        try:
+            if not self._is_untouched(boundary, motion, ignored):
+                return None
+            if on_launched is not None:
                 on_launched()
-            self._device.finish()  # also of a spoiled copy, whose bytes would land in the next
-        if not is_untouched:
-            return None
+        finally:
+            if on_launched is not None:
+                self._device.finish()  # also of a spoiled copy, whose bytes would land in the next
+        if on_launched is not None and self._device.first is not None:
+            self._is_untouched(boundary, motion)  # only the optimizer was ordered after the copy
+        self._check_values(boundary, layout, area.view(label), ignored)
         whole = self._complete(area, label)
         self._buffers[half] = {key for key in tensors if key[0] in versions}
         return whole
+
+    def _is_untouched(
+        self, boundary: Boundary, motion: int, ignored: tuple[Role, ...] = ()
+    ) -> bool:
+        """Return whether no optimizer has begun since `motion` was read.
+
+        Raises:
+            StateChangedError: something else has changed the state since the step's end.
+        """
+        why = ""
+        if (stamp := boundary.stamp) is not None:
+            try:
+                groups = self._state.tensor_groups()
+            except RuntimeError:  # a dict grew during iteration
+                return False
+            why = stamp.why_replaced(groups, ignored) or stamp.why_written(groups, ignored)
+        if self._progress.page.motion != motion:
+            return False
+        if why:
+            raise StateChangedError(boundary.step, why)
+        return True
+
+    def _check_values(
+        self,
+        boundary: Boundary,
+        layout: ShardLayout,
+        copy: memoryview,
+        ignored: tuple[Role, ...] = (),
+    ) -> None:
+        """Raise StateChangedError unless a finished copy has the values of the step's end."""
+        if (stamp := boundary.stamp) is not None:
+            with copy, self._device.reading():
+                why = stamp.before_optimizer or stamp.why_other_copy(layout, copy, ignored)
+            if why:
+                raise StateChangedError(boundary.step, why)
 
     def _copy_left_behind(
         self, cause: str, left: LeftBehind, *, outliving: bool = False
@@ -369,28 +452,40 @@ class Copier:
             return existing
         self._check_worth_copying(step, each_step=outliving)
         try:
-            layout = self._lay_out(left.boundary._replace(version=None), left.values)
+            layout = self._lay_out(left.boundary, left.values)
+            groups = self._state.tensor_groups()
         except RuntimeError:  # as in `_copy_once`
             return None
-        area = self._area_for(layout.total_bytes, outliving=outliving)
+        # The layout holds its tensors, so one that is replaced from now on does no harm.
+        if left.boundary.stamp is not None and (why := left.boundary.stamp.why_replaced(groups)):
+            raise SnapshotError(
+                f"after step {step} {why}, and the device has not computed its new values: only a "
+                "state that is updated in place can be copied while the host is ahead"
+            )
+        area = self._area_for(layout.total_bytes, cause, outliving=outliving)
         if left.touched.is_reached():
             return None
         label = self._begin(area, step, layout, cause)
         self._buffers.pop(label.half, None)  # their versions are the host's
         self._device.launch(copy_pairs(layout, area.memory, area.start(label.half)))
         self._device.finish()
-        return None if left.touched.is_reached() else self._complete(area, label)
+        if left.touched.is_reached():
+            return None
+        self._check_values(left.boundary, layout, area.view(label))
+        return self._complete(area, label)
 
     def _begin(self, area: CopyArea, step: int, layout: ShardLayout, cause: str) -> Label:
-        label = Label(
-            half=self._free_half(area),
-            state="writing",
-            attempt=self._attempt,
-            step=step,
-            length=layout.total_bytes,
-            taken_ns=time.monotonic_ns(),
-            cause=cause,
-        )
+        with self._pin_lock:
+            label = Label(
+                half=self._free_half(area),
+                state="writing",
+                attempt=self._attempt,
+                step=step,
+                length=layout.total_bytes,
+                taken_ns=time.monotonic_ns(),
+                cause=cause,
+            )
+            self._begun_ns[label.half] = label.taken_ns
         area.mark(label)
         return label
 
@@ -439,32 +534,69 @@ class Copier:
             with contextlib.suppress(SnapshotError):  # nothing is copied from a broken device
                 self.steps.note_stall(self._progress.in_flight)
 
-    def _area_for(self, size: int, *, outliving: bool) -> CopyArea:
+    def _area_for(self, size: int, cause: str, *, outliving: bool) -> CopyArea:
+        """Return an area with memory for the next copy.
+
+        Args:
+            outliving: the copy is of use only if it survives this process.
+
+        Raises:
+            SnapshotError: there is none.
+        """
         area = self._area
-        if area is None:
-            # A second optimizer may make its moments later.
-            later = 8 * self._state.trained_count() if len(self._state.optimizers) > 1 else 0
-            room = _with_margin(size + later)
-            if self._launcher_file:
-                try:
-                    area = launcher_area.open_area(
-                        self._launcher_file, size_bytes=size, room_bytes=room
-                    )
-                except SnapshotError:
-                    if outliving:
-                        raise
-            area = self._area = self._without_earlier_run(area or CopyArea.private(room))
-            self._device.prepare(area)
+        if area is None or isinstance(area, AreaOnDisk):
+            area = self._new_area(size, cause, outliving=outliving)
+            self._set_area(area)
         if size > area.room:
             raise AreaTooSmallError(f"the state needs {size} bytes, the copy area has {area.room}")
+        if isinstance(area, RankArea):
+            try:
+                self._allocate(area, 2 if outliving else area.spare() + 1)
+            except NoMemoryError:
+                if outliving or not area.halves:
+                    raise
         return area
 
+    def _new_area(self, size: int, cause: str, *, outliving: bool) -> CopyArea:
+        identity = self._identity
+        # A second optimizer may make its moments later.
+        later = 8 * self._state.trained_count() if len(self._state.optimizers) > 1 else 0
+        room = _with_margin(size + later)
+        area = None
+        if identity.copies:
+            try:
+                area = launcher_area.open_area(
+                    identity.copies, identity.job, size_bytes=size, room_bytes=room
+                )
+            except SnapshotError:
+                if outliving:
+                    raise
+        try:
+            area = area or launcher_area.private_area(identity.job, room)
+            self._allocate(area, 2 if outliving else 1)
+        except NoMemoryError as error:
+            is_written = cause in _FOR_SNAPSHOTS or (cause == EACH_STEP and not outliving)
+            if not is_written or identity.root is None:
+                raise
+            warn_once(
+                "on disk", f"snapshots are copied to storage while the training waits: {error}"
+            )
+            folder = job_folder(identity.root, identity.job)
+            return launcher_area.area_on_disk(folder, size)
+        return self._without_earlier_run(area)
+
+    def _allocate(self, area: RankArea, halves: int) -> None:
+        if halves > area.halves:
+            area.allocate(halves)
+            self._device.prepare(area)
+
     def _free_half(self, area: CopyArea) -> int:
+        """Return the half to write; with memory for one only, the older copy is given up."""
         spare = area.spare()
         for half in (spare, 1 - spare):
-            if half not in self._pinned:
+            if half < area.halves and half not in self._pinned:
                 return half
-        raise SnapshotError("both copies are being written to disk")
+        raise SnapshotError("every copy is being written to disk")
 
     def _lay_out(self, boundary: Boundary, earlier: HostValues | None = None) -> ShardLayout:
         with self._device.reading():
@@ -492,8 +624,6 @@ class Copier:
             facts["probe"] = boundary.probe
         if buffers := self._state.buffer_names:
             facts["buffers"] = buffers
-        if boundary.version and boundary.version != self._state.version():
-            facts["overwritten"] = True
         if frozen := self._state.frozen_count():
             facts["frozen"] = frozen
         if fragments := self._state.fragments:

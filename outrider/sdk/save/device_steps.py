@@ -68,6 +68,7 @@ class DeviceSteps:
     def __init__(self, device: CopyDevice, state: TrainingState) -> None:
         self.device = device
         self.can_be_left = False
+        self._state = state
         self._reader = HostValuesReader(state)
         self._steps: collections.deque[_Step] = collections.deque(maxlen=_STEPS_KEPT)
         self._doubt: _Doubt | None = None
@@ -104,7 +105,12 @@ class DeviceSteps:
         if last is None or last.touched is not None or last.number != boundary.step:
             return
         touched = self.device.mark()
-        if (values := self._reader.read()) is not None:
+        values = None
+        if (stamp := boundary.stamp) is not None:
+            groups = self._state.tensor_groups()
+            stamp.before_optimizer = stamp.why_replaced(groups) or stamp.why_written(groups)
+            values = None if stamp.before_optimizer else self._reader.read(stamp)
+        if values is not None:
             last.left = LeftBehind(boundary, touched, values)
         last.touched = touched
         self.can_be_left = values is not None

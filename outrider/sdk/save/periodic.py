@@ -171,9 +171,11 @@ class PeriodicSnapshots:
         if context.identity.slot not in writers:
             return None
         try:
-            label = context.copier.copy(FINAL, seconds=0, queue_seconds=_QUEUE_SECONDS)
-        except SnapshotError as error:
-            info(f"the last step is not saved: {error}")
+            label = context.copier.copy(
+                FINAL, seconds=0, queue_seconds=_QUEUE_SECONDS, is_last=True
+            )
+        except (SnapshotError, RuntimeError) as error:  # RuntimeError: of an attached object
+            info(f"the last step is not saved: {error}", always=True)
             return None
         request = self._request(label, writers, recorded_at=None)
         seconds = context.options.limits.patience_seconds

@@ -15,6 +15,8 @@ from outrider.protocol.cells import CommandCell
 from outrider.protocol.copy_wire import fetch_copy
 from outrider.sdk.log import info, warn_once
 from outrider.sdk.save.copier import Copier, DoubtedStepError, StateChangingError
+from outrider.sdk.save.launcher_area import claim_for
+from outrider.sdk.save.memory_claims import NoMemoryError
 from outrider.sdk.save.writer import WriteRequest
 from outrider.sdk.save.writer_threads import SnapshotWriter, WriteResult
 from outrider.sdk.settings import RankIdentity, RunOptions
@@ -319,9 +321,15 @@ class Snapshotter:
         found = self._context.holders.found
         slot = self._identity.slot
         if found.send_every and (home := found.homes.get(slot)):
-            with contextlib.suppress(OSError, ValueError):
-                steps = range(step, step + 1)
-                return fetch_copy(home, found.copies_key, self._identity.job, slot, steps)
+            area = self._context.copier.area
+            claim = claim_for(self._identity.job)
+            try:
+                with contextlib.suppress(OSError, ValueError, NoMemoryError):
+                    claim.request(area.room if area else 0)
+                    steps = range(step, step + 1)
+                    return fetch_copy(home, found.copies_key, self._identity.job, slot, steps)
+            finally:
+                claim.release()
         return None
 
     def _handle(self, result: WriteResult) -> None:

@@ -4,16 +4,19 @@ Storage that hangs then stops neither the training nor the side thread.
 """
 
 import collections
+import contextlib
 import threading
 import time
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Final, Literal
 
 from outrider.protocol import launcher_notes
-from outrider.protocol.area import EACH_STEP, CopyArea, Label
+from outrider.protocol.area import EACH_STEP, CopyArea
 from outrider.sdk.save.copier import Copier
+from outrider.sdk.save.launcher_area import AreaOnDisk, private_area
+from outrider.sdk.save.memory_claims import NoMemoryError
 from outrider.sdk.save.writer import WriteProgress, WriteRequest, check_finite, write
 from outrider.snapshots.errors import (
     DifferentStateError,
@@ -139,11 +142,11 @@ class SnapshotWriter:
         self._computing.discard(threading.current_thread())
 
     def start(self, request: WriteRequest) -> bool:
-        """Begin to write a copy; return False if too many writes hang already."""
-        area = self._copier.area
-        if area is None or sum(one.is_alive() for one in self._threads) >= _THREADS_MAX:
+        """Begin to write a copy; return False if too many writes hang, or the copy is gone."""
+        if sum(one.is_alive() for one in self._threads) >= _THREADS_MAX:
             return False
-        self._copier.pin(request.label.half)
+        if (area := self._copier.pin_copy(request.label)) is None:
+            return False
         thread = threading.Thread(
             target=self._run, args=(area, request), name="outrider-publish", daemon=True
         )
@@ -154,8 +157,7 @@ class SnapshotWriter:
 
     def write_here(self, request: WriteRequest) -> None:
         """Write a copy in the calling thread: an interpreter that is ending starts no new one."""
-        if (area := self._copier.area) is not None:
-            self._copier.pin(request.label.half)
+        if (area := self._copier.pin_copy(request.label)) is not None:
             self._computing.add(threading.current_thread())
             self._run(area, request)
 
@@ -172,15 +174,18 @@ class SnapshotWriter:
         error = ""
         reason = _NO_REASON
         pinned = True
+        half = request.label.half
         progress = self._progress[threading.current_thread()] = WriteProgress(request)
         try:
             if request.cause == "emergency":
                 self._before_emergency(request.label.step)
             if request.cause == "periodic" and request.label.cause == EACH_STEP:
                 # Both halves are needed for the next steps, however long the storage takes.
-                area = _private_copy(area, request.label)
-                self._copier.unpin(request.label.half)
-                pinned = False
+                with contextlib.suppress(NoMemoryError):  # then one half has to do for them
+                    if not isinstance(area, AreaOnDisk):
+                        area, request = _private_copy(area, request)
+                        self._copier.unpin(half)
+                        pinned = False
             manifest = write(area, request, began, check=self._check, progress=progress)
         except SnapshotError as refused:
             error = str(refused)
@@ -195,7 +200,7 @@ class SnapshotWriter:
             del self._progress[threading.current_thread()]
             self._computing.discard(threading.current_thread())
             if pinned:
-                self._copier.unpin(request.label.half)
+                self._copier.unpin(half)
         seconds = time.monotonic() - began
         if manifest is not None:
             self._committed = manifest.parent.name
@@ -208,13 +213,16 @@ class SnapshotWriter:
         )
 
 
-def _private_copy(area: CopyArea, label: Label) -> CopyArea:
-    """Return an area with this copy alone. torch copies without the interpreter's lock."""
+def _private_copy(area: CopyArea, request: WriteRequest) -> tuple[CopyArea, WriteRequest]:
+    """Return an area with this copy alone, and the request for it. Raises NoMemoryError."""
     import torch
 
-    private = CopyArea.private(label.length)
+    private = private_area(request.spec.job, request.label.length)
+    private.allocate(1)
+    label = replace(request.label, half=0)
     target, source = (
-        torch.frombuffer(one.view(label), dtype=torch.uint8) for one in (private, area)
+        torch.frombuffer(one, dtype=torch.uint8)
+        for one in (private.view(label), area.view(request.label))
     )
-    target.copy_(source)
-    return private
+    target.copy_(source)  # without the interpreter's lock
+    return private, replace(request, label=label)

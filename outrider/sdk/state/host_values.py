@@ -8,6 +8,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
 from outrider.sdk.state.optimizers import AttachedOptimizer
+from outrider.sdk.state.stamp import StateStamp
 from outrider.sdk.state.training_state import TrainingState
 from outrider.snapshots.shard import StateDict
 
@@ -61,21 +62,20 @@ class HostValues(NamedTuple):
 
 
 class HostValuesReader:
-    """Reads them on the training thread. Where they are is searched when the state has grown."""
+    """Reads them on the training thread. Where they are is searched when the tensors are others."""
 
     def __init__(self, state: TrainingState) -> None:
         self._state = state
-        self._sizes: list[tuple[int, int]] | None = None
+        self._layout: object = None
         self._places: _Places | None = None
 
-    def read(self) -> HostValues | None:
+    def read(self, stamp: StateStamp) -> HostValues | None:
         """Return the present values; None: the host holds more of the state than single numbers."""
         import torch
 
         optimizers = self._state.optimizers
-        states = [getattr(one.inner, "state", ()) for one in optimizers.values()]
-        if (sizes := [(id(one), len(one)) for one in states]) != self._sizes:
-            self._sizes = sizes
+        if stamp.layout != self._layout:
+            self._layout = stamp.layout
             self._places = self._search()
         if (places := self._places) is None:
             return None
@@ -97,7 +97,7 @@ class HostValuesReader:
             for one in optimizers
         ):
             return None
-        states = [state for one in optimizers for state in one.inner.state.values()]
+        states = [state for one in optimizers for state in one.inner.state.values() if state]
         tensors: dict[Any, list[Any]] = {}
         plain = []
         for table in (*tables, *states):

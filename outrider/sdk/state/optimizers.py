@@ -5,10 +5,11 @@ optimizer's, and if the optimizer trains the model's own parameters. Those of De
 train master copies: see `outrider.sdk.state.master_weights`.
 """
 
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 from typing import Any, Final
 
 from outrider.sdk.state import sharding
+from outrider.sdk.state.stamp import tensors_in
 from outrider.snapshots.manifest import Fragment
 from outrider.snapshots.shard import StateDict
 
@@ -150,17 +151,6 @@ def _computes_its_state(optimizer: Any) -> str:
     except RuntimeError as error:  # ZeroRedundancyOptimizer: "has not been consolidated"
         reason = " ".join(str(error).split())
         return f"{kind}.state_dict() cannot be called at any time: {reason[:100]}"
-    if [one.data_ptr() for one in _tensors(first)] == [one.data_ptr() for one in _tensors(second)]:
+    if [x.data_ptr() for x in tensors_in([first])] == [x.data_ptr() for x in tensors_in([second])]:
         return ""
     return f"{kind}.state_dict() computes new tensors"
-
-
-def _tensors(value: Any) -> Iterable[Any]:
-    if hasattr(value, "data_ptr"):
-        yield value
-    elif isinstance(value, Mapping):
-        for inner in value.values():
-            yield from _tensors(inner)
-    elif isinstance(value, list | tuple):
-        for inner in value:
-            yield from _tensors(inner)

@@ -67,6 +67,20 @@ def proof_of(held: Mapping[str, str]) -> bytes:
     return hashlib.blake2b(f"{newest}:{held.get(newest)}".encode(), digest_size=16).digest()
 
 
+def local_folder(purpose: str) -> Path:
+    """Return the name of one of this user's folders in the node's memory."""
+    base = os.environ.get("OUTRIDER_LOCAL_DIR") or _MEMORY
+    base = base if base != _MEMORY or os.path.isdir(base) else tempfile.gettempdir()
+    return Path(base, f"outrider-{purpose}-{os.geteuid()}")
+
+
+def check_own_folder(folder: Path) -> None:
+    """Raise OSError for a folder that another user has made under this name."""
+    found = folder.lstat()
+    if not stat.S_ISDIR(found.st_mode) or found.st_uid != os.geteuid():
+        raise PermissionError(0, "belongs to another user")
+
+
 class RankStates:
     """The small states of one slot.
 
@@ -79,9 +93,7 @@ class RankStates:
         self._steps_kept = _STEPS_KEPT if runs_ahead else _STEPS_KEPT_ON_CPU
         self._job_folder = job_folder
         self._slot = slot
-        base = os.environ.get("OUTRIDER_LOCAL_DIR") or _MEMORY
-        base = base if base != _MEMORY or os.path.isdir(base) else tempfile.gettempdir()
-        self._folder = Path(base, f"outrider-ranks-{os.geteuid()}")
+        self._folder = local_folder("ranks")
         name = os.fsencode(os.path.abspath(job_folder))
         self._job = hashlib.blake2b(name, digest_size=12).hexdigest()
         self._path = self._folder / f"{self._job}.{slot}"
@@ -193,7 +205,7 @@ class RankStates:
         """Allocate a cell's memory: to write to a mapping in a full file system would be fatal."""
         if self._memory is None:
             self._folder.mkdir(mode=0o700, parents=True, exist_ok=True)
-            self._check_folder()
+            check_own_folder(self._folder)
             old = time.time() - _KEPT_SECONDS
             for path in self._folder.iterdir():
                 with contextlib.suppress(OSError):
@@ -208,15 +220,9 @@ class RankStates:
         os.posix_fallocate(self._descriptor, start, size)
         self._reserved[start] = size
 
-    def _check_folder(self) -> None:
-        """Refuse a folder that another user has made under this name."""
-        found = self._folder.lstat()
-        if not stat.S_ISDIR(found.st_mode) or found.st_uid != os.geteuid():
-            raise PermissionError(0, "belongs to another user")
-
     def _local(self, path: Path) -> Iterator[_Entry]:
         with contextlib.suppress(OSError):
-            self._check_folder()
+            check_own_folder(self._folder)
             with path.open("rb", buffering=0) as file:
                 for start in range(0, _CELLS * CELL_BYTES, CELL_BYTES):
                     head = os.pread(file.fileno(), _HEAD.size, start)

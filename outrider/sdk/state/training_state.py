@@ -11,9 +11,11 @@ from outrider.sdk.log import info, warn_once
 from outrider.sdk.state import sharding, state_check
 from outrider.sdk.state.master_weights import PlainAttributes, adapt_optimizer
 from outrider.sdk.state.optimizers import AttachedOptimizer
+from outrider.sdk.state.plain_values import PLAIN, extra_objects
 from outrider.sdk.state.randomness import SeedSource, megatron_tracker
 from outrider.sdk.state.sharding import is_sharded
 from outrider.sdk.state.small_objects import SmallObjects, SmallValues
+from outrider.sdk.state.stamp import StateStamp, TensorGroup, tensors_in
 from outrider.snapshots import replicas
 from outrider.snapshots.errors import RestoreError, SnapshotError
 from outrider.snapshots.manifest import Fragment
@@ -44,20 +46,24 @@ class BufferCopies:
 
     Args:
         buffers: (module, key in `module._buffers`) of each one.
+        earlier: the copies that these replace; no value of its `copied_at` is used again.
 
     Attributes:
         copied_at: for each copy, the call of `update` that changed it last.
     """
 
-    def __init__(self, buffers: Iterable[tuple[Any, str]]) -> None:
+    def __init__(
+        self, buffers: Iterable[tuple[Any, str]], earlier: "BufferCopies | None" = None
+    ) -> None:
+        self._first_step: int = earlier._first_step + earlier._steps + 1 if earlier else 0
         self._buffers = list(buffers)
         self.copies: list[Any] = []
-        self.copied_at = [0] * len(self._buffers)
+        self.copied_at = [self._first_step] * len(self._buffers)
         #: Kept, so that no buffer that replaces one of them gets the same address.
         self._live: list[Any] = []
         self._seen: list[tuple[int, int]] = []
         self._uncounted: set[int] = set()
-        self._steps = 0
+        self._steps: int = 0
 
     def update(self) -> None:
         """Copy what may have changed since the last call."""
@@ -73,7 +79,7 @@ class BufferCopies:
         changed = [index for index in range(len(live)) if self._changed(index, live[index], seen)]
         self._seen = seen
         for index in changed:
-            self.copied_at[index] = self._steps
+            self.copied_at[index] = self._first_step + self._steps
             kept = self.copies[index]
             if kept.shape != live[index].shape or kept.dtype != live[index].dtype:
                 self.copies[index] = torch.empty_like(live[index])
@@ -114,9 +120,10 @@ _POSITION_LOST: Final = (
 class TrainingState:
     """The job's objects. Each argument may be one object, a list or a dict of them, or None.
 
-    Parameters, moments and scaler change only while the motion mark is odd, so they are read when a
-    copy is made. What changes at other times is recorded on the training thread: data position,
-    sampler's epoch and buffers (batch statistics) by `record_step_end`, the rest through `small`.
+    Parameters, moments and scaler should change only while the motion mark is odd, so they are read
+    when a copy is made; `stamp` shows whether they did. What changes at other times is recorded on
+    the training thread: data position, sampler's epoch and buffers (batch statistics) by
+    `record_step_end`, the rest through `small`.
 
     Modules are asked for their tensors on the training thread only, by `list_tensors`; the side
     thread reads that list. Calling a module's `state_dict` elsewhere would move the parameters of a
@@ -150,7 +157,7 @@ class TrainingState:
         self.others = {
             "scheduler": _by_name(scheduler),
             "scaler": _by_name(scaler),
-            "extra": _by_name(extra),
+            "extra": extra_objects(extra),
         }
         self._counters = {
             name: PlainAttributes(one, *_ENGINE_COUNTERS)
@@ -165,13 +172,7 @@ class TrainingState:
         if data is not None and not hasattr(data, "state_dict"):
             self._data = None
             warn_once("data", f"data: {type(data).__name__} has no state_dict, so {_POSITION_LOST}")
-        self._buffers = [
-            (module, key, f"{prefix}.{key}" if prefix else key, name)
-            for name, model_ in self.models.items()
-            for prefix, module in model_.named_modules()
-            for key in module._buffers
-            if key not in module._non_persistent_buffers_set and module._buffers[key] is not None
-        ]
+        self._buffers = self._list_buffers()
         self._buffer_copies = BufferCopies((module, key) for module, key, _, _ in self._buffers)
         self._tensors: dict[tuple[str, str], StateDict] = {}
         self._names: dict[int, str] = {}
@@ -179,7 +180,11 @@ class TrainingState:
         self._masters: dict[str, Mapping[str, Any]] = {}
         #: Modules whose tensors are listed and loaded without their `state_dict`.
         self._in_place: set[tuple[str, str]] = set()
-        self._samples: list[Any] = []
+        #: The modules' dicts, a key in each, and its tensor or submodule when they were listed.
+        self._members: list[tuple[Any, str, Any]] = []
+        self._listed: list[TensorGroup] = []
+        #: Large objects in `extra` other than modules: whether `state_dict` returns live tensors.
+        self._shares_tensors: dict[str, bool] = {}
         self.fragments: dict[str, list[Fragment]] = {}
         self.outdated = False
 
@@ -201,6 +206,10 @@ class TrainingState:
         why = state_check.why_not_saved(self._modules().values(), self.optimizers.values())
         if why:
             return why
+        for kind, objects in self.others.items():
+            for one in objects.values():
+                if not hasattr(one, "state_dict"):
+                    return f"`{kind}` has a {type(one).__name__}, which has no state_dict"
         try:
             self.list_tensors()
         except SnapshotError as error:
@@ -257,8 +266,74 @@ class TrainingState:
             for name, optimizer in self.optimizers.items()
             if optimizer.derived()
         }
-        self._samples = [one for each in self.optimizers.values() for one in each.trained()[:1]]
+        if (buffers := self._list_buffers()) != self._buffers:
+            self._buffers = buffers
+            pairs = ((module, key) for module, key, _, _ in buffers)
+            self._buffer_copies = BufferCopies(pairs, self._buffer_copies)
+            self._buffer_copies.update()
+        self._list_roles()
         self.outdated = False
+
+    def _list_buffers(self) -> list[tuple[Any, str, str, str]]:
+        """Return module, key, full name and the model's name of each buffer that is saved."""
+        return [
+            (module, key, f"{prefix}.{key}" if prefix else key, name)
+            for name, model in self.models.items()
+            for prefix, module in model.named_modules()
+            for key, buffer in module._buffers.items()
+            if key not in module._non_persistent_buffers_set and buffer is not None
+        ]
+
+    def _list_roles(self) -> None:
+        """Sort the listed tensors for `tensor_groups`, and note where the modules hold them."""
+        trained = {id(one): one for each in self.optimizers.values() for one in each.trained()}
+        buffers = {(("model", name), full) for _, _, full, name in self._buffers}
+        others: dict[str, dict[int, Any]] = {"model": {}, "extra": {}}
+        for key, table in self._tensors.items():
+            for name, one in table.items():
+                if one is not None and id(one) not in trained and (key, name) not in buffers:
+                    others["model" if key[0] == "model" else "extra"][id(one)] = one
+        self._listed = [
+            TensorGroup("trained", list(trained.values())),
+            TensorGroup("untrained" if trained else "trained", list(others["model"].values())),
+            TensorGroup("extra", list(others["extra"].values())),
+        ]
+        self._members = []
+        for key, root in self._modules().items():
+            for module in root.modules():
+                tables = [module._modules]
+                if key not in self._in_place:  # FSDP2 swaps parameters in every pass
+                    tables.append(module._parameters)
+                if key[0] != "model":  # `BufferCopies` reads a model's by their keys
+                    tables.append(module._buffers)
+                self._members += [(table, *item) for table in tables for item in table.items()]
+
+    def _has_other_members(self) -> bool:
+        """Return whether a module holds another tensor or submodule than was listed."""
+        try:
+            return any(table[key] is not one for table, key, one in self._members)
+        except KeyError:
+            return True
+
+    def tensor_groups(self) -> list[TensorGroup]:
+        """Return the live tensors that a copy reads. For any thread."""
+        groups = [*self._listed, TensorGroup("buffers", self._buffer_copies.copies)]
+        for optimizer in self.optimizers.values():
+            states = list(getattr(optimizer.inner, "state", {}).values())
+            # Reading `optimizer.state[parameter]` is enough to add an empty one.
+            tables = [(id(one), len(one)) for one in states if isinstance(one, dict) and one]
+            groups.append(TensorGroup("moments", tensors_in(states), tables))
+        shared = [name for name, is_shared in list(self._shares_tensors.items()) if is_shared]
+        states = [self.others["extra"][name].state_dict() for name in shared]
+        return [*groups, TensorGroup("extra", tensors_in(states))]
+
+    def stamp(self, small: SmallValues, *, samples: bool = True) -> StateStamp:
+        """Return the stamp of the step that has just ended, whose small objects are given."""
+        for name, one in self.others["extra"].items():
+            key = ("extra", name)
+            if not (key in small or key in self._tensors or name in self._shares_tensors):
+                self._shares_tensors[name] = _returns_live_tensors(one)
+        return StateStamp(self.tensor_groups(), samples=samples)
 
     def _fragments_of(self, optimizer: AttachedOptimizer) -> list[Fragment]:
         try:
@@ -349,16 +424,22 @@ class TrainingState:
         others = ((kind, name) for kind in ("scheduler", "extra") for name in self.others[kind])
         if self._counters or not known.issuperset(others):
             return None
-        return list(self._tensors.values())
+        extra = (table for (kind, _), table in self._tensors.items() if kind != "model")
+        return [*self._model_tables().values(), *extra]
+
+    def _model_tables(self) -> dict[str, StateDict]:
+        """Return the tensors of each model, with the buffers of the last step's end."""
+        models = {name: dict(self._tensors["model", name]) for name in self.models}
+        for (_, _, full, name), copy in zip(
+            self._buffers, self._buffer_copies.copies, strict=False
+        ):
+            models[name][full] = copy
+        return models
 
     def frozen_count(self) -> int:
         """Return how many of the optimizers' tensors get no gradient."""
         trained = (one for each in self.optimizers.values() for one in each.trained())
         return sum(not one.requires_grad for one in trained)
-
-    def version(self) -> list[int]:
-        """Return a value that changes when trained parameters are overwritten, by a sample."""
-        return [one._version for one in self._samples]
 
     def scheduler_step(self) -> int | None:
         """Return the first scheduler's step count, if it has one."""
@@ -379,6 +460,8 @@ class TrainingState:
 
     def record_step_end(self) -> tuple[Any, int | None]:
         """Copy the buffers; return the data's position and the sampler's epoch."""
+        if self.outdated or self._has_other_members():
+            self.list_tensors()
         if self._buffers:
             self._buffer_copies.update()
         if self._counters:
@@ -407,7 +490,7 @@ class TrainingState:
             tree[kind] = {
                 name: dict(self._tensors[kind, name])
                 if (kind, name) in self._tensors
-                else one.state_dict()
+                else _state_of(kind, name, one)
                 for name, one in objects.items()
             }
         return tree
@@ -426,12 +509,7 @@ class TrainingState:
             raise SnapshotError(
                 "the model has new parameters; they are saved from the next step on"
             )
-        models = {name: dict(self._tensors["model", name]) for name in self.models}
-        for (_, _, full, name), copy in zip(
-            self._buffers, self._buffer_copies.copies, strict=False
-        ):
-            models[name][full] = copy
-        tree: StateDict = {"model": models}
+        tree: StateDict = {"model": self._model_tables()}
         tree["optimizer"] = {
             name: optimizer.state_dict() for name, optimizer in self.optimizers.items()
         }
@@ -463,11 +541,13 @@ class TrainingState:
             **self.others,
         }
         for kind, objects in kinds.items():
-            if tree[kind].keys() != objects.keys():
+            if (tree[kind].keys() ^ objects.keys()) - {PLAIN}:
                 saved = ", ".join(tree[kind]) or "none"
                 attached = ", ".join(objects) or "none"
                 raise RestoreError(f"the snapshot has as {kind}: {saved}; attached are: {attached}")
             for name, one in objects.items():
+                if name not in tree[kind]:  # plain values that the script has added since
+                    continue
                 try:
                     self._load_one(kind, name, one, tree[kind][name])
                 except (RuntimeError, ValueError, KeyError, TypeError) as error:
@@ -482,6 +562,8 @@ class TrainingState:
         if self._data is not None and data is not None:
             self._data.load_state_dict(data)
         self._counts = tree.get("counters", {})
+        if self._has_other_members():
+            self.list_tensors()
         self._buffer_copies.update()  # the next forward pass changes them
 
     def load_small(self, values: SmallValues, keys: Collection[tuple[str, str]]) -> None:
@@ -496,6 +578,25 @@ class TrainingState:
         if type(one).__name__ == "OptimizerParamScheduler":
             one.num_steps = 0  # Megatron's adds the saved steps to those it has
         one.load_state_dict(saved)
+
+
+def _state_of(kind: str, name: str, one: Any) -> Any:
+    """Return an attached object's state. Raises SnapshotError, or RuntimeError for a new try."""
+    try:
+        return one.state_dict()
+    except RuntimeError:  # a dict grew during iteration, or the device has failed
+        raise
+    except Exception as error:  # the script's own code
+        raise SnapshotError(f"`{kind}` ({name}): state_dict() failed: {error!r}") from None
+
+
+def _returns_live_tensors(one: Any) -> bool:
+    """Return whether an object's `state_dict` has tensors, and makes no new ones."""
+    try:
+        first, second = (tensors_in([one.state_dict()]) for _ in range(2))
+        return bool(first) and [x.data_ptr() for x in first] == [x.data_ptr() for x in second]
+    except Exception:  # the copy calls it too, and reports the error
+        return False
 
 
 def detached(position: Any) -> Any:

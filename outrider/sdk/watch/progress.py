@@ -16,6 +16,7 @@ from outrider.protocol import cells, progress_page
 from outrider.sdk.devices.device import Mark
 from outrider.sdk.log import warn_once
 from outrider.sdk.state.small_objects import SmallValues
+from outrider.sdk.state.stamp import StateStamp
 from outrider.sdk.watch import loader_time
 from outrider.sdk.watch.device_progress import DeviceProgress, QueuedPhase, QueuedStep
 from outrider.sdk.watch.failures import StepFailure
@@ -33,8 +34,8 @@ class Boundary(NamedTuple):
     """What a copy needs from the end of the last step in which the optimizer ran.
 
     The training thread records it, because the next step changes it. `step` is -1 before the first.
-    `small` and `parts` are described in `outrider.sdk.state.loop_state`, `version` in
-    `TrainingState`.
+    `small` and `parts` are described in `outrider.sdk.state.loop_state`, `stamp` in
+    `outrider.sdk.state.stamp`.
     """
 
     step: int = -1
@@ -44,7 +45,7 @@ class Boundary(NamedTuple):
     parts: Mapping[str, bytes] = MappingProxyType({})
     loss: float | None = None
     losses: tuple[float, ...] = ()
-    version: list[int] | None = None
+    stamp: StateStamp | None = None
     probe: list[float] | None = None
 
 

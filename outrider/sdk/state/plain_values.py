@@ -1,0 +1,115 @@
+"""Values without a `state_dict` in `extra`, such as the best score.
+
+They are read from the script's own dict or list, and a restore writes them back into it.
+"""
+
+from collections.abc import Collection, Mapping, MutableMapping, Sequence
+from typing import Any, Final
+
+from outrider.sdk.log import warn_once
+from outrider.snapshots.errors import SnapshotError
+from outrider.snapshots.shard import StateDict, lay_out
+
+#: Their name among the objects in `extra`.
+PLAIN: Final = "(plain values)"
+
+
+class PlainValues:
+    """The items of a dict or list, except those with the keys `left_out`."""
+
+    def __init__(self, container: Any, left_out: Collection[Any]) -> None:
+        self._container = container
+        self._left_out = left_out
+
+    def state_dict(self) -> StateDict:
+        """Return the items, also those that were added after `attach`."""
+        items = _items(self._container)
+        return {"items": {key: one for key, one in items.items() if key not in self._left_out}}
+
+    def load_state_dict(self, saved: StateDict) -> None:
+        """Set the saved items. A key that the script has and the snapshot lacks is left alone."""
+        container = self._container
+        items = {key: one for key, one in saved["items"].items() if key not in self._left_out}
+        if isinstance(container, list) and not self._left_out:
+            _restored(container, list(items.values()))
+            return
+        present = _items(container)
+        for key, one in items.items():
+            if isinstance(container, list) and key not in present:
+                container.append(one)
+            else:
+                container[key] = _restored(present.get(key), one)
+
+
+def extra_objects(extra: Any) -> dict[str, Any]:
+    """Return what is saved of `extra` by name, and log what cannot be saved."""
+    if extra is None:
+        return {}
+    if hasattr(extra, "state_dict"):
+        return {"main": extra}
+    if not isinstance(extra, Mapping | Sequence) or isinstance(extra, str | bytes):
+        _refuse("`extra`", f"a {type(extra).__name__} has no state_dict")
+        return {}
+    is_mutable = isinstance(extra, MutableMapping | list)
+    items = _items(extra)
+    objects = {}
+    left_out = set()
+    for key, one in items.items():
+        if hasattr(one, "state_dict"):
+            objects[key if isinstance(extra, Mapping) else str(key)] = one
+        elif not is_mutable:
+            _refuse(f"`extra[{key!r}]`", f"a restore cannot write into a {type(extra).__name__}")
+        elif why := _why_not_plain(one):
+            _refuse(f"`extra[{key!r}]`", why)
+        else:
+            continue
+        left_out.add(key)
+    if is_mutable and (len(left_out) < len(items) or not items):
+        objects[PLAIN] = PlainValues(extra, left_out)
+    return objects
+
+
+def _items(container: Any) -> dict[Any, Any]:
+    return dict(container if isinstance(container, Mapping) else enumerate(container))
+
+
+def _why_not_plain(value: Any) -> str:
+    try:
+        lay_out({"value": value})
+    except (SnapshotError, TypeError, RecursionError) as error:
+        return str(error).removeprefix("value: ")
+    return ""
+
+
+def _refuse(name: str, why: str) -> None:
+    warn_once(
+        name,
+        f"{name} is not saved, and starts over after a restart: {why}. `extra` takes objects with "
+        "state_dict and load_state_dict, and a dict of numbers, text, tensors, lists and dicts",
+    )
+
+
+def _restored(live: Any, saved: Any) -> Any:
+    """Return the saved value, in the live object if that is mutable: the script may hold it."""
+    if isinstance(live, dict) and isinstance(saved, dict):
+        items = {key: _restored(live.get(key), one) for key, one in saved.items()}
+        live.clear()
+        for key, one in items.items():
+            live[key] = one
+        return live
+    if isinstance(live, list | tuple) and isinstance(saved, list | tuple):
+        merged = [*map(_restored, live, saved), *saved[len(live) :]]
+        if isinstance(live, tuple):
+            return live._make(merged) if hasattr(live, "_make") else tuple(merged)
+        live[:] = merged
+        return live
+    if hasattr(live, "data_ptr") and hasattr(saved, "data_ptr"):
+        if (live.shape, live.dtype) != (saved.shape, saved.dtype):
+            return saved.to(live.device)
+        live.detach().copy_(saved)
+        return live
+    is_array = type(live) is type(saved) and bool(getattr(live, "shape", ()))
+    if is_array and (live.shape, live.dtype) == (saved.shape, saved.dtype):
+        live[...] = saved
+        return live
+    return saved

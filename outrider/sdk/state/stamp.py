@@ -1,0 +1,188 @@
+"""Evidence that the state's tensors are still those of a step's end.
+
+A copy reads the live tensors some time after the step that it is named after. The SDK sees when an
+optimizer runs. Any other change is found by comparing with a stamp from the step's end:
+
+- addresses show a tensor that was replaced (`p.data = ..`, `set_`, `state["m"] = ..`). On a device
+  the new memory may not have been computed yet;
+- PyTorch's version counters show a write in place (`copy_`, `load_state_dict`);
+- the first values of some tensors show a write that is not counted (through `.data`, or by a
+  replayed graph). To compare all values would take a pass over the state in every step.
+"""
+
+import ctypes
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from typing import Any, Final, Literal, NamedTuple
+
+from outrider.sdk.state.frozen import tensor_bytes
+from outrider.snapshots.shard import ShardLayout
+
+#: `trained` by an optimizer, an optimizer's `moments`, a model's `untrained` parameters, what is in
+#: `extra`, and the SDK's own copies of `buffers`.
+Role = Literal["trained", "moments", "untrained", "extra", "buffers"]
+
+_SAMPLE_BYTES: Final = 1024
+#: Tensors that are sampled, by role. On a device each costs one small transfer in every step.
+_SAMPLED_MAX: Final[Mapping[Role, int]] = {"trained": 24, "moments": 4, "untrained": 4}
+_DESCRIPTIONS: Final[Mapping[Role, str]] = {
+    "trained": "a parameter",
+    "moments": "the optimizer's state",
+    "untrained": "a parameter that no optimizer trains",
+    "extra": "a tensor in `extra`",
+    "buffers": "a buffer",
+}
+
+
+class TensorGroup(NamedTuple):
+    """Tensors with one role.
+
+    Attributes:
+        tables: identity and length of the dicts that hold them, where those may be replaced.
+    """
+
+    role: Role
+    tensors: Sequence[Any]
+    tables: Sequence[tuple[int, int]] = ()
+
+
+class _Sample(NamedTuple):
+    """The first values of a tensor: bytes, or a tensor on its device."""
+
+    role: Role
+    address: int
+    values: Any
+
+
+class StateStamp:
+    """The stamp of one step. It keeps none of the job's tensors alive.
+
+    Each comparison returns what has changed, as a clause; empty: nothing. A group may have grown at
+    its end: an optimizer makes a parameter's moments when that first has a gradient.
+
+    Args:
+        groups: as they are at the end of the step, on the training thread.
+        samples: whether to read values; not while a graph is captured.
+
+    Attributes:
+        layout: equal in two stamps if all tensors and their dicts are the same.
+        before_optimizer: what had been written when the next optimizer began.
+    """
+
+    def __init__(self, groups: Sequence[TensorGroup], *, samples: bool = True) -> None:
+        self.layout = [(_addresses(one.tensors), one.tables) for one in groups]
+        self._versions = [_versions(one) for one in groups]
+        self._samples = [each for one in groups if samples for each in _samples(one)]
+        self.before_optimizer = ""
+
+    def why_replaced(self, groups: Sequence[TensorGroup], ignored: Iterable[Role] = ()) -> str:
+        """Compare the addresses with those of the live tensors."""
+        for group, (addresses, tables) in zip(groups, self.layout, strict=True):
+            if group.role not in ignored and not (
+                _begins_with(_addresses(group.tensors), addresses)
+                and _begins_with(group.tables, tables)
+            ):
+                return f"{_DESCRIPTIONS[group.role]} was replaced"
+        return ""
+
+    def why_written(self, groups: Sequence[TensorGroup], ignored: Iterable[Role] = ()) -> str:
+        """Compare the version counters with those of the live tensors."""
+        for group, versions in zip(groups, self._versions, strict=True):
+            if group.role not in ignored and not _begins_with(_versions(group), versions):
+                return _written(group.role)
+        return ""
+
+    def why_other_values(self, groups: Sequence[TensorGroup]) -> str:
+        """Compare the samples with the live tensors. It waits for their device."""
+        now = {one.address: _bytes(one.values) for group in groups for one in _samples(group)}
+        for sample in self._samples:
+            values = _bytes(sample.values)
+            if now.get(sample.address, values) != values:
+                return _written(sample.role)
+        return ""
+
+    def why_other_copy(
+        self, layout: ShardLayout, copy: memoryview, ignored: Iterable[Role] = ()
+    ) -> str:
+        """Compare the samples with a finished copy. It reads them on the current stream."""
+        starts = {
+            (one.tensor.data_ptr(), min(one.size, _SAMPLE_BYTES)): one.at
+            for one in layout.tensors
+            if one.tensor.is_contiguous()
+        }
+        for sample in self._samples:
+            if sample.role not in ignored:
+                values = _bytes(sample.values)
+                start = starts.get((sample.address, len(values)))
+                if start is not None and copy[start : start + len(values)].tobytes() != values:
+                    return _written(sample.role)
+        return ""
+
+
+def tensors_in(values: Iterable[Any]) -> list[Any]:
+    """Return the tensors among these values, and in their lists and dicts."""
+    found = []
+    for value in values:
+        if hasattr(value, "data_ptr"):
+            found.append(value)
+        elif isinstance(value, dict):
+            found += tensors_in(value.values())
+        elif isinstance(value, list | tuple):
+            found += tensors_in(value)
+    return found
+
+
+def _written(role: Role) -> str:
+    return f"{_DESCRIPTIONS[role]} was changed without a step of an attached optimizer"
+
+
+def _begins_with(now: Sequence[object], before: Sequence[object]) -> bool:
+    return now[: len(before)] == before
+
+
+def _plain(tensors: Sequence[Any]) -> Sequence[Any]:
+    """Return the tensors that have the memory: a DTensor's local part, a subclass's inner ones."""
+    if not any(hasattr(kind, "__tensor_flatten__") for kind in set(map(type, tensors))):
+        return tensors
+    found: list[Any] = []
+    for one in tensors:
+        if hasattr(one, "_local_tensor"):
+            found += _plain([one._local_tensor])
+        elif hasattr(one, "__tensor_flatten__"):
+            found += _plain([getattr(one, key) for key in one.__tensor_flatten__()[0]])
+        else:
+            found.append(one)
+    return found
+
+
+def _addresses(tensors: Sequence[Any]) -> list[int]:
+    return [one.data_ptr() for one in _plain(tensors)]
+
+
+def _versions(group: TensorGroup) -> list[int]:
+    """Return the counters of what must not change between steps; an average in `extra` may."""
+    if group.role not in _SAMPLED_MAX:
+        return []
+    try:
+        return [one._version for one in group.tensors]
+    except RuntimeError:  # tensors of `torch.inference_mode` have no counter
+        return [0 if one.is_inference() else one._version for one in group.tensors]
+
+
+def _samples(group: TensorGroup) -> Iterator[_Sample]:
+    """Yield samples of evenly spaced tensors, from the last: the first is often an embedding."""
+    if not (count := _SAMPLED_MAX.get(group.role)) or not group.tensors:
+        return
+    for one in _plain(group.tensors[:: -len(group.tensors) // count]):
+        address = one.data_ptr()
+        size = min(one.nbytes, _SAMPLE_BYTES)
+        if not (address and size and one.is_contiguous()):
+            continue
+        if not one.is_cpu:
+            head = one.detach().as_strided((size // one.element_size(),), (1,))
+            yield _Sample(group.role, address, head.clone())
+        elif one.dim():  # counts of steps change on the host before the device has come to them
+            yield _Sample(group.role, address, ctypes.string_at(address, size))
+
+
+def _bytes(values: Any) -> bytes:
+    return values if isinstance(values, bytes) else tensor_bytes(values.cpu())
