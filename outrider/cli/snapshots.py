@@ -16,14 +16,23 @@ from outrider.snapshots.inventory import (
     job_names,
     list_snapshots,
 )
+from outrider.snapshots.layout import why_not_a_folder
 from outrider.snapshots.restore import usable_sets
 from outrider.snapshots.retention import KEEP, KEEP_MIN, check_and_prune
 from outrider.snapshots.soundness import why_unsound
+
+
+def _refuse_url(_: click.Context, __: click.Parameter, root: Path) -> Path:
+    if why := why_not_a_folder(root):
+        raise InputError(why, key="--root (OUTRIDER_SNAPSHOTS)")
+    return root
+
 
 _root_option = click.option(
     "--root",
     type=click.Path(path_type=Path, file_okay=False),
     envvar="OUTRIDER_SNAPSHOTS",
+    callback=_refuse_url,
     required=True,
     help="Folder of all snapshots (default: $OUTRIDER_SNAPSHOTS).",
 )

@@ -1,7 +1,9 @@
 """Watch and save the training of a `transformers.Trainer`, and continue at its last step."""
 
 import contextlib
+import json
 import math
+import os
 import tempfile
 from collections.abc import Mapping
 from pathlib import Path
@@ -18,13 +20,21 @@ from transformers.trainer_callback import (
 
 import outrider
 from outrider.integrations.hooks import with_seed
-from outrider.sdk.attaching import next_identity
-from outrider.sdk.log import info
+from outrider.protocol.area import SharedFile
+from outrider.rank_environment import job_name
+from outrider.sdk.attaching import next_identity, open_previous_copies
+from outrider.sdk.log import info, warn_once
 from outrider.sdk.restore.restoring import newest_sound_step
+from outrider.sdk.settings import RankIdentity
+from outrider.sdk.state.run_identity import CONTINUE_VARIABLE, continues_any
 from outrider.snapshots.errors import RestoreError
+from outrider.system.atomic_files import replace_file
 
 #: The file that a Trainer reads its step from.
 _STATE_FILE = "trainer_state.json"
+#: In each of the Trainer's checkpoints: which job has written it.
+_OWNER_FILE = "outrider_job.json"
+_OWNER_FORMAT = 1
 
 
 def attach(trainer: Trainer, **options: Any) -> str | None:
@@ -39,12 +49,23 @@ def attach(trainer: Trainer, **options: Any) -> str | None:
     Returns:
         What `train(resume_from_checkpoint=..)` takes: the last step that Outrider has saved, the
         Trainer's own last checkpoint if that is newer, or None if there is neither.
+
+    Raises:
+        RestoreError: that checkpoint is another job's, or OUTRIDER_SNAPSHOTS is a URL.
     """
+    identity = next_identity()
+    if identity.root_refused:
+        raise RestoreError(identity.root_refused)
     callback = _Callback(trainer, options)
     trainer.add_callback(callback)
     own, state = _own_checkpoint(trainer) or (None, TrainerState())
-    saved = newest_sound_step(next_identity())
+    if (previous := open_previous_copies(identity)) is not None:
+        callback.previous = callback.kept.enter_context(previous)
+    saved = newest_sound_step(identity, callback.previous)
     if saved is None or (own is not None and state.global_step > saved + 1):
+        callback.kept.close()
+        if own is not None:
+            _check_owner(own, identity)
         return own
     callback.restores = saved
     # The Trainer skips the data of finished steps. It reads from the folder only how many there
@@ -78,6 +99,36 @@ def _own_checkpoint(trainer: Trainer) -> tuple[str, TrainerState] | None:
     return None
 
 
+def _owner(identity: RankIdentity) -> dict[str, object]:
+    return {"format": _OWNER_FORMAT, "job": identity.job, "run": identity.run}
+
+
+def _check_owner(checkpoint: str, identity: RankIdentity) -> None:
+    """Refuse another job's checkpoint, or say that it is continued.
+
+    A name that the scheduler gives changes with each submission, and so shows no new experiment.
+    """
+    try:
+        owner = dict(json.loads(Path(checkpoint, _OWNER_FILE).read_bytes()))
+    except (OSError, ValueError, TypeError):
+        owner = {}
+    if owner == _owner(identity):
+        return
+    other = owner.get("job") if owner.get("format") == _OWNER_FORMAT else None
+    is_named = identity.job != (job_name({**os.environ, "OUTRIDER_JOB": ""}) or "job")
+    if other not in (None, identity.job) and is_named and not continues_any():
+        raise RestoreError(
+            f"{checkpoint} was written by job {other!r}, and this is job {identity.job!r}. For a "
+            f"new run, set output_dir to another folder. To continue that one, set "
+            f"{CONTINUE_VARIABLE}=1"
+        )
+    info(
+        f"the Trainer continues from {checkpoint}, which is not known to be of this run of job "
+        f"{identity.job!r}. For a new run, set output_dir to another folder",
+        always=identity.slot == 0,
+    )
+
+
 def _steps_per_epoch(args: Any, state: Any, loader: Any) -> int:
     try:
         return max(1, math.ceil(len(loader) / int(args.gradient_accumulation_steps)))
@@ -91,6 +142,7 @@ class _Callback(TrainerCallback):  # type: ignore[misc]
     Attributes:
         restores: the step after which the training continues; None: from the Trainer's own state.
         undo: lets the Trainer load checkpoints again.
+        previous: the agent's copies of the last attempt; `kept` closes them.
     """
 
     def __init__(self, trainer: Trainer, options: Mapping[str, Any]) -> None:
@@ -98,6 +150,8 @@ class _Callback(TrainerCallback):  # type: ignore[misc]
         self._options = options
         self.restores: int | None = None
         self.undo = contextlib.ExitStack()
+        self.previous: SharedFile = ""
+        self.kept = contextlib.ExitStack()
         self._run: Any = None
         self._step: Any = None
         self._is_done = False
@@ -129,7 +183,8 @@ class _Callback(TrainerCallback):  # type: ignore[misc]
             if isinstance(one, ExportableState):  # the next checkpoint fails without an entry
                 state.stateful_callbacks.setdefault(type(one).__name__, one.state())
         state.compute_steps(args, state.max_steps)  # intervals may be shares of all steps
-        restored = self._run.restore(up_to=self.restores)
+        with self.kept:
+            restored = self._run.restore_found(self.restores, self.previous)
         if restored != self.restores:
             raise RestoreError(
                 f"step {restored} was loaded, but the data continues after step {self.restores}: "
@@ -178,6 +233,15 @@ class _Callback(TrainerCallback):  # type: ignore[misc]
             self._run.phase("eval")
         elif control.should_save:
             self._run.phase("checkpoint")
+
+    def on_save(self, args: Any, state: Any, control: Any, **_: Any) -> None:
+        """Note in the Trainer's new checkpoint which job has written it."""
+        folder = Path(args.output_dir or ".", f"checkpoint-{state.global_step}")
+        if self._run is not None and args.should_save and folder.is_dir():
+            try:
+                replace_file(folder / _OWNER_FILE, json.dumps(_owner(self._run.place)).encode())
+            except OSError as error:
+                warn_once("owner", f"{folder / _OWNER_FILE}: {error.strerror}")
 
     def on_prediction_step(self, args: Any, state: Any, control: Any, **_: Any) -> None:
         """Report progress of an evaluation."""

@@ -1,6 +1,7 @@
 """`attach`: makes a `Run` from a script's objects and the environment."""
 
 import atexit
+import io
 import sys
 import threading
 from collections.abc import Callable, Iterable, Mapping
@@ -50,7 +51,8 @@ def attach(
 
     Args:
         model, optimizer, scheduler, scaler, extra: what is saved. Each is one object with
-            `state_dict`, or a list or dict of them.
+            `state_dict`, or a list or dict of them. That of `extra` may also have plain values
+            (numbers, text, tensors, lists, dicts), which `restore` writes back into it.
         data: has `state_dict()`, which returns the position and must be cheap, because it is called
             at the end of every step; and `load_state_dict`.
         sampler: has `epoch` and `set_epoch`.
@@ -108,6 +110,19 @@ def watch(trained: Iterable[Any]) -> Run:
     state = TrainingState(**dict.fromkeys(_OBJECTS))
     options = RunOptions()
     return _register(Run(state, next_identity(), options, not_saved=_NOTHING, trained=trained))
+
+
+def open_previous_copies(identity: RankIdentity) -> io.FileIO | None:
+    """Return the agent's copy area of a single rank's last attempt, before there is a state.
+
+    A run that saves nothing asks for it, and lasts until `attach`. The agent then removes the area,
+    which stays readable for as long as it is open.
+    """
+    if identity.world > 1 or identity.attempt == 1 or not (identity.agent and identity.root):
+        return None
+    run = watch(())
+    before_attach.append(run.end)
+    return run.open_previous_copies()
 
 
 def _register(run: Run) -> Run:

@@ -6,6 +6,7 @@ error in monitoring is logged once and never stops the training.
 """
 
 import contextlib
+import io
 import math
 import os
 import sys
@@ -29,6 +30,7 @@ from outrider.sdk.save.periodic import PeriodicSnapshots
 from outrider.sdk.save.recorder import Recorder
 from outrider.sdk.save.snapshotter import RankContext, Snapshotter
 from outrider.sdk.save.step_copier import StepCopier
+from outrider.sdk.save.writer import WriteRequest
 from outrider.sdk.save.writer_threads import SnapshotWriter
 from outrider.sdk.settings import RankIdentity, RunOptions
 from outrider.sdk.side_thread import SideThread
@@ -48,7 +50,7 @@ from outrider.sdk.watch.progress import Boundary, Progress
 from outrider.sdk.watch.reference_run import ReferenceRun
 from outrider.snapshots.errors import RestoreError, SnapshotError
 from outrider.snapshots.fence import check_fence
-from outrider.snapshots.layout import job_folder
+from outrider.snapshots.layout import job_folder, shard_name, step_name
 from outrider.snapshots.manifest import RankFacts
 from outrider.snapshots.replicas import RECORDS_KEPT, Holders, RankInfo, StateRecord
 from outrider.snapshots.restore import newest_step
@@ -94,7 +96,10 @@ class Run:
         self._random = RandomGenerators(
             options.seed or 0, identity.slot, source, None if not_saved else self._device.first
         )
-        self._run_facts = run_identity.describe(identity.run, sys.argv, state.optimizers)
+        arguments = list(sys.argv)
+        self._run_facts = run_identity.describe(identity.run, arguments, state.optimizers)
+        if identity.root_refused:
+            warn_once("root", f"nothing is saved: {identity.root_refused}")
         self._states: RankStates | None = None
         if identity.root is not None:
             self._states = RankStates(
@@ -169,6 +174,7 @@ class Run:
                 self._recorder,
                 self._losses,
                 self._report_mismatch,
+                arguments,
             )
         #: A snapshot is made of the last step, so its small state goes to the shared folder.
         self._publishes = False
@@ -201,6 +207,7 @@ class Run:
             lambda: (tensor for one in optimizers for tensor in one.trained()), self._device
         )
         self._work = OwnWork(self._device)
+        self._has_begun = False
         self._has_stepped = False
         # One of the two has the loss, also in a pipeline.
         is_outer = identity.slot in (0, identity.world - 1)
@@ -409,38 +416,64 @@ class Run:
 
         Args:
             after: only a later step is loaded; for a script with a checkpoint of its own.
-            up_to: no later step is loaded.
+            up_to: no later step is loaded. If the script then trains, later snapshots are retired.
 
         Returns:
             The step after which the training continues; None: there is no snapshot.
 
         Raises:
             RestoreError: there are snapshots, but they are another run's, do not fit this job, are
-                all damaged, or the output for the fixed batch is not the recorded one.
+                all damaged or all later than `up_to`, or the output for the fixed batch is not the
+                recorded one. Or OUTRIDER_SNAPSHOTS is a URL.
             StaleFenceError: a newer attempt of this job has replaced this one.
         """
+        return self._restore(range(after + 1, up_to + 1), rolls_back=up_to < sys.maxsize)
+
+    def restore_found(self, step: int, previous: SharedFile = "") -> int | None:
+        """Restore for an integration that has found the newest step itself, before `attach`.
+
+        Args:
+            previous: what `open_previous_copies` returned then.
+        """
+        return self._restore(range(step + 1), previous=previous)
+
+    def open_previous_copies(self) -> io.FileIO | None:
+        """Open the agent's copy area of this slot's last attempt; None: there is none."""
+        files = self._side.agent_files()
+        if files is None or not (previous := files.previous):
+            return None
+        with contextlib.suppress(OSError, ValueError):
+            return io.FileIO(
+                os.dup(previous.fileno()) if isinstance(previous, io.FileIO) else previous, "r+"
+            )
+        return None
+
+    def _restore(
+        self, steps: range, *, rolls_back: bool = False, previous: SharedFile = ""
+    ) -> int | None:
         if self.finished >= 0:
             raise RestoreError("call restore before the first step")
+        if self.place.root_refused:
+            raise RestoreError(self.place.root_refused)
         if self._resumer is None:
             warn_once("root", NO_SNAPSHOTS)
             return None
         facts = None if self.not_saved else self._facts()
         if self.loop.passes is not None:
             self.loop.passes.before_restore()
-        previous: SharedFile = ""
         order = None
         if facts is not None:
             launcher_notes.note_resumes()
-            if after >= 0:  # the script's checkpoint has changed the parameter groups
+            if steps.start > 0:  # the script's checkpoint has changed the parameter groups
                 self._run_facts["groups"] = {}
             # Before the first copy, too: it shall go to the agent's memory.
             if (self.place.attempt > 1 or self._step_copier) and (
                 files := self._side.agent_files()
             ):
-                previous = files.previous
+                previous = previous or files.previous
                 order = files.replay if self.place.run == 1 else None
         with self._device.as_current():  # the ranks compare their findings on it
-            saved = self._resumer.restore(facts, previous, range(after + 1, up_to + 1), order)
+            saved = self._resumer.restore(facts, previous, steps, order, rolls_back=rolls_back)
             self._odd_steps.replayed = self._resumer.replayed
             if saved is None:
                 return None
@@ -500,12 +533,26 @@ class Run:
         launcher_notes.note_resumes()
         if step:  # the script's checkpoint has changed the parameter groups
             self._run_facts["groups"] = {}
+            self._report_foreign_checkpoint(step)
         if self._resumer is not None:
             self._resumer.report(step, "no later step is restored than the script's own checkpoint")
         self._progress.finished = step - 1
         self._periodic.schedule_next()
         if self._random.reseeds:
             self._random.seed_all(step)
+
+    def _report_foreign_checkpoint(self, step: int) -> None:
+        """Warn if a job that has never trained begins with steps: a folder may have been reused."""
+        place = self.place
+        if self._resumer is None or place.slot or place.attempt > 1:
+            return
+        if not self._resumer.has_trained_before():
+            warn_once(
+                f"own checkpoint {place.run}",
+                f"no step of job {place.job!r} is on record, but it continues after {step} steps "
+                "from a checkpoint that the script or its framework has loaded. For a new run, "
+                "give it a new folder for checkpoints too",
+            )
 
     def close(self) -> None:
         """End the run: save its last step, mark it as finished, and notify the agent."""
@@ -554,14 +601,26 @@ class Run:
         self._last_saved = step
         self._publish_state()
         is_saved = step <= max(self._snapshotter.written, progress.restored_on_disk)
-        if is_saved or not self.plan.saves_at_end:
+        if not self.plan.saves_at_end:
+            return
+        if is_saved:
+            if self._archiver is not None and step == progress.restored_on_disk >= 0:
+                self._archiver.add(step)  # the attempt that saved it may not have uploaded it
             return
         deadline = time.monotonic() + self.plan.limits.patience_seconds
         while self._replica_check and self._holders.found.step < 0 and time.monotonic() < deadline:
             time.sleep(self.plan.limits.poll_seconds)  # a short run does not know yet who writes
         self.writer.join_all(self.plan.limits.patience_seconds)
         if not self.writer.has_committed(step) and (request := self._periodic.final_request()):
-            self._recorder.add(lambda: self.writer.write_here(request))
+            self._recorder.add(lambda: self._write_last_step(request))
+
+    def _write_last_step(self, request: WriteRequest) -> None:
+        """Write this rank's shard, and offer it to the archive: another rank may commit it."""
+        self.writer.write_here(request)
+        step = request.label.step
+        shard = request.spec.folder / step_name(step) / shard_name(request.slot, request.spec.fence)
+        if self._archiver is not None and shard.exists():
+            self._archiver.add(step)
 
     @property
     def is_open(self) -> bool:
@@ -618,6 +677,10 @@ class Run:
 
     def _begin_step(self) -> None:
         try:
+            if not self._has_begun:
+                self._has_begun = True
+                if self._resumer is not None:
+                    self._resumer.retire_later(self._progress.finished)
             self.loop.step_begins()
             if self._publishes:
                 self._publish_state()

@@ -13,7 +13,7 @@ from outrider import rank_environment
 from outrider.deprecation import renamed_fields, warn_renamed
 from outrider.protocol.launcher_notes import COPIES_VARIABLE
 from outrider.sdk.log import warn_once
-from outrider.snapshots.layout import job_folder
+from outrider.snapshots.layout import job_folder, why_not_a_folder
 from outrider.snapshots.retention import KEEP
 
 
@@ -33,6 +33,7 @@ class RankIdentity:
         run: which `attach` of this process it is, from 1.
         copies: path of the copy area that the launcher keeps; empty: none.
         reference: path of the loss history of a run to compare with; empty: none.
+        root_refused: why the `root` that was given is not used; empty: it is, or there was none.
     """
 
     job: str = "job"
@@ -50,6 +51,12 @@ class RankIdentity:
     run: int = 1
     copies: str = ""
     reference: str = ""
+    root_refused: str = ""
+
+    def __post_init__(self) -> None:
+        if self.root is not None and (why := why_not_a_folder(self.root)):
+            object.__setattr__(self, "root", None)
+            object.__setattr__(self, "root_refused", f"OUTRIDER_SNAPSHOTS {why}")
 
     @classmethod
     def from_environment(cls, environment: Mapping[str, str] | None = None) -> "RankIdentity":

@@ -1,4 +1,4 @@
-"""Periodic snapshots in object storage, or anywhere else that fsspec reaches.
+"""Snapshots in object storage, or anywhere else that fsspec reaches.
 
     <url>/<job>/step-00001200/slot-00000.f7.safetensors, .., INDEX.DIGEST, MANIFEST.json
 
@@ -7,10 +7,10 @@ with torch; a protocol may need a package of its own, such as s3fs.
 """
 
 import contextlib
+import re
 from collections.abc import Iterable, Iterator
 from pathlib import Path, PurePosixPath
 from typing import Any, Final
-from urllib.parse import urlsplit
 
 from outrider.snapshots.errors import RestoreError, SnapshotError
 from outrider.snapshots.layout import FORMATS_READ, MANIFEST, step_name, step_of
@@ -20,6 +20,8 @@ from outrider.snapshots.retention import KEEP_MIN
 
 #: Read ahead in an index. The default of fsspec is megabytes, which is the whole file.
 _BLOCK_BYTES: Final = 4096
+_RETIRED: Final = f"{MANIFEST}.retired"
+_CREDENTIALS: Final = re.compile(r"(?<=://)[^/]*@|\?.+")
 
 
 class ArchiveError(SnapshotError):
@@ -34,8 +36,32 @@ class Archive:
         self._job = job
 
     def __str__(self) -> str:
-        user, at, _ = urlsplit(self._url).netloc.rpartition("@")
-        return self._url.replace(user + at, "", 1)  # it may have a password
+        return self._without_credentials(self._url)
+
+    def _without_credentials(self, text: str) -> str:
+        """Remove the URL's user, password and query from a text, such as a library's error."""
+        for secret in _CREDENTIALS.findall(self._url.removesuffix(f"/{self._job}")):
+            text = text.replace(secret, "")
+        return text
+
+    def has(self, step: int) -> bool:
+        """Return whether the snapshot of a step is complete."""
+        with self._open() as (storage, base):
+            return bool(storage.exists(f"{base}/{step_name(step)}/{MANIFEST}"))
+
+    def retire(self, after: int) -> None:
+        """Keep the snapshots of later steps from being restored; their shards stay."""
+        later = [step for step in self.steps() if step > after]
+        with self._open() as (storage, base):
+            for step in later:
+                path = f"{base}/{step_name(step)}/{MANIFEST}"
+                storage.mv(path, f"{base}/{step_name(step)}/{_RETIRED}")
+
+    def remove_retired(self, step: int) -> None:
+        """Make room for a new snapshot of a step: old shards would pass for its own."""
+        with self._open() as (storage, base):
+            if storage.exists(f"{base}/{step_name(step)}/{_RETIRED}"):
+                storage.rm(f"{base}/{step_name(step)}", recursive=True)
 
     def steps(self) -> list[int]:
         """Return the steps of complete snapshots, newest first."""
@@ -138,7 +164,8 @@ class Archive:
             storage.invalidate_cache()  # other ranks write too
             yield storage, base
         except Exception as error:  # each protocol has errors of its own
-            raise ArchiveError(f"{self}: {' '.join(str(error).split())[:200]}") from None
+            reason = " ".join(self._without_credentials(str(error)).split())[:200]
+            raise ArchiveError(f"{self}: {reason}") from None
 
 
 def _sizes(storage: Any, folder: str) -> dict[str, int]:

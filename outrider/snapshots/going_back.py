@@ -1,5 +1,6 @@
-"""What a job's folder keeps after a replay: the later snapshots, and the skipped steps."""
+"""What a job's folder keeps after a rollback: the later snapshots, and the skipped steps."""
 
+import itertools
 import json
 import shutil
 from pathlib import Path
@@ -13,6 +14,8 @@ from outrider.snapshots.layout import RANK_STATES, step_folders
 
 #: Folder with the snapshots that the last replay went back behind.
 SET_ASIDE: Final = "set-aside"
+#: Has a numbered folder with the later snapshots of each `restore(up_to=..)`. People remove them.
+RETIRED: Final = "retired"
 #: File with the `ReplayRecord`.
 REPLAYS: Final = "REPLAYS.json"
 FORMAT: Final = 1
@@ -39,11 +42,32 @@ def set_aside(folder: Path, after: int) -> list[int]:
     Raises:
         OSError: the job's folder cannot be written.
     """
-    later = [(step, path) for step, path in step_folders(folder) if step > after]
-    if not later:
+    if not _has_later(folder, after):
         return []
-    target = folder / SET_ASIDE
-    shutil.rmtree(target, ignore_errors=True)
+    shutil.rmtree(folder / SET_ASIDE, ignore_errors=True)
+    return _move_later(folder, after, folder / SET_ASIDE)
+
+
+def retire(folder: Path, after: int) -> Path | None:
+    """Move the snapshots of later steps into a new folder and return it; None: there are none.
+
+    Raises:
+        OSError: the job's folder cannot be written.
+    """
+    if not _has_later(folder, after):
+        return None
+    names = (folder / RETIRED / str(number) for number in itertools.count(1))
+    target = next(one for one in names if not one.exists())
+    _move_later(folder, after, target)
+    return target
+
+
+def _has_later(folder: Path, after: int) -> bool:
+    return any(step > after for step, _ in step_folders(folder))
+
+
+def _move_later(folder: Path, after: int, target: Path) -> list[int]:
+    later = [(step, path) for step, path in step_folders(folder) if step > after]
     (target / RANK_STATES).mkdir(parents=True, exist_ok=True)
     for _, path in later:
         path.rename(target / path.name)

@@ -22,15 +22,32 @@ EXTENSION: Final = "safetensors"
 
 _STEP = re.compile(r"step-(\d{8,})")
 _ENTRY = re.compile(r"slot-(\d{5,})\.f(\d+)\.(json|same)")
+#: A `Path` keeps one slash of `s3://`, and fsspec chains protocols with `::`.
+_URL = re.compile(r"\s*([A-Za-z][A-Za-z0-9+._-]*):[:/]")
 _JOB = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,127}")
+
+
+def why_not_a_folder(root: Path | str) -> str:
+    """Return what is wrong with a URL in place of the folder of all snapshots; empty: it is none.
+
+    Only the scheme is named, since the rest may hold a password.
+    """
+    if not (match := _URL.match(os.fspath(root))):
+        return ""
+    return (
+        f"is a URL ({match[1]}:), but has to be a folder that all nodes share. To keep "
+        "snapshots in object storage too, set OUTRIDER_ARCHIVE to the URL"
+    )
 
 
 def job_folder(root: Path | str, job: str) -> Path:
     """Return the job's folder.
 
     Raises:
-        ValueError: the job's name cannot be a file name.
+        ValueError: the job's name cannot be a file name, or `root` is a URL.
     """
+    if why := why_not_a_folder(root):
+        raise ValueError(f"the folder of snapshots {why}")
     if not _JOB.fullmatch(job):
         raise ValueError(f"job name {job!r} must be letters, digits, '.', '_', '-' (at most 128)")
     return Path(root) / job

@@ -49,13 +49,19 @@ class RunFacts(TypedDict):
     """What identifies a run (`outrider.sdk.state.run_identity`).
 
     Attributes:
+        format: of these facts; absent in format 1.
         number: which `attach` of its process, from 1.
+        command: the script's name; in format 1 also its arguments.
+        arguments: their digests with `salt` (`outrider.sdk.state.command_line`); since format 2.
         optimizer: the optimizers' kinds and default settings, by name.
         groups: settings of their parameter groups; empty if the script had loaded a checkpoint.
     """
 
+    format: NotRequired[int]
     number: int
     command: list[str]
+    salt: NotRequired[str]
+    arguments: NotRequired[list[str]]
     optimizer: dict[str, str]
     groups: dict[str, str]
 
@@ -101,6 +107,7 @@ class ShardFacts(RankFacts):
         buffers: names of the tensors that are not trained (batch statistics); ranks may differ in
             them.
         overwritten: the script had written to parameters between the step's end and the copy.
+            Only earlier releases made such copies.
         frozen: how many of the optimizers' tensors had `requires_grad` off, if any.
         position: digest of what the ranks' data positions have in common.
         parameters: of each optimizer, names in the order of its state. Only in the shard, for

@@ -238,3 +238,78 @@ def test_ranks_share_the_samples_of_a_wrapped_sampler_without_overlap(library):
 
     assert sorted(share(0, 1) + share(1, 1)) == list(range(40))
     assert share(0, 1) == share(0, 1) != share(0, 2)
+
+
+def test_transformers_refuses_the_checkpoints_of_another_job(start, tmp_path, caplog, monkeypatch):
+    from outrider.snapshots import RestoreError
+
+    start(with_transformers, "folder", 5)
+    monkeypatch.setenv("OUTRIDER_JOB", "second")
+    with pytest.raises(RestoreError, match=r"checkpoint-4 was written by job 'j'.*output_dir"):
+        start(with_transformers, "folder")
+    assert "checkpoint-4" not in caplog.text
+    monkeypatch.setenv("OUTRIDER_CONTINUE", "1")
+    assert start(with_transformers, "folder")[1][0] == 5
+    assert f"continues from {tmp_path}/folder/checkpoint-4" in caplog.text
+
+
+@pytest.mark.parametrize("why", ["the scheduler names the job", "the checkpoint names no job"])
+def test_transformers_names_a_checkpoint_that_may_be_another_jobs(
+    start, tmp_path, caplog, monkeypatch, why
+):
+    start(with_transformers, "folder", 5)
+    monkeypatch.setenv("OUTRIDER_JOB", "slurm-8")
+    if why == "the scheduler names the job":
+        monkeypatch.setenv("SLURM_JOB_ID", "8")
+    else:
+        (tmp_path / "folder/checkpoint-4/outrider_job.json").unlink()
+    assert start(with_transformers, "folder")[1][0] == 5
+    assert f"continues from {tmp_path}/folder/checkpoint-4" in caplog.text
+
+
+def test_lightning_saves_its_last_step_before_it_moves_the_model(start, tmp_path, monkeypatch):
+    from lightning.pytorch.strategies import Strategy
+
+    from outrider.snapshots.restore import newest_step
+
+    def move_to_cpu(strategy):
+        for one in strategy.lightning_module.parameters():
+            one.data = one.data.clone()
+
+    def train(folder, _):
+        import framework_scripts
+
+        network = framework_scripts.Network(lambda _: None, None)
+        framework_scripts.train_lightning(network, folder, True, "shuffled")
+
+    monkeypatch.setattr(Strategy, "teardown", move_to_cpu)
+    start(train, "job")
+    assert newest_step(tmp_path / "job/snapshots", "j") == 11
+
+
+def test_transformers_continues_from_the_agents_copy(start, tmp_path, monkeypatch):
+    import shutil
+
+    from outrider.sdk import attaching
+    from tests.sdk.sdk_fakes import FakeAgent, until
+
+    def copied(folder, between_steps):
+        def after_copy(done):
+            until(lambda: attaching.runs[-1].copier.newest(done - 1), 60)
+            between_steps(done)
+
+        return with_transformers(folder, after_copy)
+
+    (weights, _), steps = start(with_transformers, "whole")
+    agent = FakeAgent(tmp_path / "agent").start()
+    try:
+        monkeypatch.setenv("OUTRIDER_AGENT", agent.socket)
+        start(copied, "job", 3)
+        shutil.rmtree(tmp_path / "job/snapshots")
+        agent.answer = {"previous": shutil.copy(agent.copy_path(0), f"{tmp_path}/previous")}
+        monkeypatch.setenv("OUTRIDER_ATTEMPT", "2")
+        monkeypatch.setattr(attaching, "runs", [])
+        found, rest = start(with_transformers, "job")
+    finally:
+        agent.stop()
+    assert (rest, found[0]) == (steps[3:], weights)

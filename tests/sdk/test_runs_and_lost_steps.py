@@ -16,7 +16,7 @@ import torch.distributed as dist
 from support.forked_attempts import attempt, kill_after_copy, start
 
 import outrider
-from outrider.sdk.state import frozen, run_identity
+from outrider.sdk.state import frozen
 from outrider.snapshots.restore import newest_step
 
 pytestmark = pytest.mark.real
@@ -54,7 +54,7 @@ def said(lines, *parts):
     ("lr", "arguments", "difference"),
     [
         (0.001, ["--seed", "1"], "lr was 0.1, here 0.001"),
-        (0.1, ["--seed", "2"], "was `train.py --seed 1`, here `train.py --seed 2`"),
+        (0.1, ["--seed", "2"], "the command line differs in --seed"),
     ],
 )
 def test_another_experiment_is_refused_and_told_how_to_choose(tmp_path, lr, arguments, difference):
@@ -68,17 +68,6 @@ def test_another_experiment_is_refused_and_told_how_to_choose(tmp_path, lr, argu
     )
     assert (status, steps[0][0]) == (0, 10)
     assert said(lines, difference, "is continued")
-
-
-def test_ranks_addresses_and_secrets_do_not_identify_a_run():
-    def command(*words):
-        return run_identity.describe(1, words, {})["command"]
-
-    assert command(
-        "/spool/7/train.py",
-        *("--local-rank=3", "--node_rank", "1", "--master-addr", "n7", "--hf_token", "abc"),
-        *("--resume", "--max-tokens", "9", "api.password=x", "data"),
-    ) == ["train.py", "--max-tokens", "9", "data"]
 
 
 def test_a_finished_run_repeats_no_step_and_can_be_extended(tmp_path):

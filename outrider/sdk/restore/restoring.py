@@ -90,6 +90,8 @@ class StateFinder(contextlib.ExitStack):
         self._damaged: list[str] = []
         self._sound: dict[Path, SavedState] = {}
         self._copies: list[SavedState] = []
+        self._sets: Sequence[SnapshotSet] = ()
+        self._archived_steps: list[int] = []
         self._last = Holders()
         # A first attempt may be meant to go back, after someone removed the newest snapshots.
         if identity.attempt > 1 and len(self._slots) == 1:
@@ -110,7 +112,7 @@ class StateFinder(contextlib.ExitStack):
             RestoreError: there are snapshots, but they do not fit this job or all are damaged.
             StaleFenceError: a newer attempt has replaced this one.
         """
-        sets = self._list()
+        sets = self._sets = self._list()
         newest = sets[0].step if sets else -1
         found = self._agree(lambda last: self._in_memory(range(newest + 1, last + 1)), limit)
         if found is not None:
@@ -147,6 +149,11 @@ class StateFinder(contextlib.ExitStack):
         if sound is None:  # a job without any snapshot begins again
             return on_all_ranks(not sets and not self._identity.archive, world) and -1 in steps
         return sound.step in steps
+
+    def later_steps(self, limit: int) -> list[int]:
+        """Return the steps after `limit` that this rank knows of in any place, oldest first."""
+        steps = {one.step for one in self._sets} | {one.step for one in self._copies}
+        return sorted(one for one in steps.union(self._archived_steps) if one > limit)
 
     @property
     def skipped(self) -> bool:
@@ -266,7 +273,8 @@ class StateFinder(contextlib.ExitStack):
         """Download snapshots of the archive one by one, newest first."""
         archive = Archive(self._identity.archive, self._identity.job)
         try:
-            for step in archive.steps():
+            self._archived_steps = archive.steps()
+            for step in self._archived_steps:
                 if step > limit:
                     continue
                 self._folder.mkdir(parents=True, exist_ok=True)
@@ -307,10 +315,10 @@ def _copies_in(files: Iterable[SharedFile], identity: RankIdentity) -> list[Save
     return sorted((one for attempt, one in found if attempt == last), key=lambda one: -one.step)
 
 
-def newest_sound_step(identity: RankIdentity) -> int | None:
+def newest_sound_step(identity: RankIdentity, previous: SharedFile = "") -> int | None:
     """Return the step of the newest sound snapshot, before there is a state to load it into.
 
-    For a single process, a copy that its launcher has kept counts too.
+    For a single process, a copy in its launcher's area or in the agent's, `previous`, counts too.
 
     Collective, if there is a process group: then each rank reads its own shard only.
     """
@@ -329,7 +337,7 @@ def newest_sound_step(identity: RankIdentity) -> int | None:
         own = next((one.step for one in sets if one.step <= step and is_sound(one)), -1)
         step, largest = extremes(own, identity.world)
     if identity.world == 1 and identity.attempt > 1:
-        for copy in _copies_in([identity.copies], identity):
+        for copy in _copies_in([previous, identity.copies], identity):
             assert isinstance(copy.shard, memoryview)
             if not why_not_finite(read_facts(copy.shard), copy.shard, moments=True):
                 step = max(step, copy.step)

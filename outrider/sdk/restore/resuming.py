@@ -3,14 +3,15 @@
 import contextlib
 import sys
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
+from pathlib import Path
 
 from outrider.protocol.area import SharedFile
-from outrider.sdk.log import info
+from outrider.sdk.log import info, warn_once
 from outrider.sdk.restore.lost_steps import report_start
 from outrider.sdk.restore.own_state import find_own_state
 from outrider.sdk.restore.replays import ReplayOrder, Replays
-from outrider.sdk.restore.restoring import SavedState, StateFinder, on_all_ranks
+from outrider.sdk.restore.restoring import SavedState, StateFinder, extremes, on_all_ranks
 from outrider.sdk.restore.resume_check import (
     LossCheck,
     probe_output,
@@ -18,17 +19,20 @@ from outrider.sdk.restore.resume_check import (
     why_other_output,
 )
 from outrider.sdk.save.recorder import Recorder
-from outrider.sdk.save.snapshotter import RankContext
+from outrider.sdk.save.snapshotter import FINAL, RankContext
 from outrider.sdk.state import run_identity
 from outrider.sdk.state.loop_state import LoopState
 from outrider.sdk.state.randomness import RandomGenerators
 from outrider.sdk.state.rank_states import RankStates, proof_of
 from outrider.sdk.state.training_state import TrainingState
 from outrider.sdk.watch.progress import Boundary
+from outrider.snapshots.archive import Archive
 from outrider.snapshots.errors import RestoreError, SnapshotError, StaleFenceError
 from outrider.snapshots.fence import raise_fence
+from outrider.snapshots.going_back import retire
 from outrider.snapshots.layout import job_folder, next_loss_name
 from outrider.snapshots.manifest import RankFacts, ShardFacts
+from outrider.snapshots.run_record import read_record
 from outrider.snapshots.shard import ShardContents, lay_out, read_shard
 
 
@@ -51,7 +55,9 @@ class Resumer:
         recorder: Recorder,
         losses: LossCheck,
         report_mismatch: Callable[[str], None],
+        arguments: Sequence[str],
     ) -> None:
+        self._arguments = arguments
         self._context = context
         self._identity = context.identity
         self._state = state
@@ -69,6 +75,8 @@ class Resumer:
         self.proof = proof_of({})
         #: The first step that went wrong, if the job goes back to before it.
         self._wrong_step: int | None = None
+        #: The script's `up_to`, if the job had come further.
+        self._up_to: int | None = None
 
     def restore(
         self,
@@ -76,6 +84,8 @@ class Resumer:
         previous: SharedFile,
         steps: range,
         order: ReplayOrder | None = None,
+        *,
+        rolls_back: bool = False,
     ) -> SavedState | None:
         """Load the newest sound state if it is of one of these steps. Collective.
 
@@ -83,6 +93,7 @@ class Resumer:
             facts: of this rank; None: its state is not saved.
             previous: the agent's copy area of the last attempt.
             order: of a replay, if this rank's agent has one.
+            rolls_back: the script has chosen the last of `steps`, and gives up later ones.
 
         Raises:
             RestoreError, StaleFenceError: see `Run.restore`.
@@ -104,6 +115,8 @@ class Resumer:
                     f"{stale}. It was started by `outrider run` or a scheduler before: start it "
                     "so again, or set OUTRIDER_FENCE to that number if no rank of it is running"
                 ) from None
+            if rolls_back and self._wrong_step is None:
+                self._check_rollback(finder, steps, is_lost=saved is None and facts is not None)
             if saved is None or saved.step < steps.start:
                 self.report(steps.start, self._why_not_later(None, finder), together=True)
                 return None
@@ -132,6 +145,8 @@ class Resumer:
             always=identity.slot == 0,
         )
         self.report(saved.step + 1, self._why_not_later(saved, finder), together=True)
+        if identity.slot == 0 and saved.source == "archive":
+            self._report_unknown_loss(saved)
         self._loop.say_conditions()
         owner = contents.facts.get("slot", identity.slot)
         buffers = contents.facts.get("buffers", ())
@@ -167,12 +182,80 @@ class Resumer:
             self.skipped = replays.skipped
         return saved
 
+    def _check_rollback(self, finder: StateFinder, steps: range, *, is_lost: bool) -> None:
+        """Note whether the job had come beyond `steps`. Collective.
+
+        Raises:
+            RestoreError: it had, and neither a snapshot nor the script has an earlier state.
+        """
+        identity = self._identity
+        up_to = steps.stop - 1
+        later = finder.later_steps(up_to)
+        reached = max([*later, self._recorded_step()])
+        if (reached := extremes(reached, identity.world)[1]) <= up_to:
+            return
+        if is_lost and not steps.start:
+            oldest = f"the oldest is of step {later[0]}" if later else "there is none"
+            raise RestoreError(
+                f"restore(up_to={up_to}): the job had finished step {reached}, and no snapshot in "
+                f"{self._folder()} is that old: {oldest}. Choose a later step, or set OUTRIDER_JOB "
+                "to another name to start from scratch"
+            )
+        self._up_to = up_to
+
+    def _folder(self) -> Path:
+        assert self._identity.root is not None
+        return job_folder(self._identity.root, self._identity.job)
+
+    def _recorded_step(self) -> int:
+        """Return the last finished step in the job's record; -1: there is none to read."""
+        with contextlib.suppress(SnapshotError):  # `report` names the damage
+            if record := read_record(self._folder()):
+                return record.step
+        return -1
+
+    def has_trained_before(self) -> bool:
+        """Return whether a step of this job is on record."""
+        return self._recorded_step() >= 0
+
+    def retire_later(self, step: int) -> None:
+        """Give up the snapshots after `step`, if the script went back. Call it as training begins.
+
+        The next start would restore them, and they would take the places of the new ones. A script
+        that only evaluates an earlier state does not come here.
+        """
+        identity = self._identity
+        if self._up_to is None or identity.slot != 0:
+            return
+        try:
+            if (target := retire(self._folder(), step)) is not None:
+                info(
+                    f"the snapshots after step {step} are now in {target}. Remove `up_to` from the "
+                    "script, or each restart goes back again",
+                    always=True,
+                )
+            if identity.archive:
+                Archive(identity.archive, identity.job).retire(step)
+        except (OSError, SnapshotError) as error:
+            warn_once("going back", f"a later start may resume from the wrong step: {error}")
+
     def report(self, next_step: int, why: str, *, together: bool = False) -> None:
         """Say, once, how many steps are lost by beginning with this one."""
         if not self._reported:
             self._reported = True
             self.was_finished = report_start(
                 self._identity, self._states, next_step, why, together=together
+            )
+            self.was_finished &= self._up_to is None
+
+    def _report_unknown_loss(self, saved: SavedState) -> None:
+        """Say that the archive may be behind, where no record tells how far the job had come."""
+        is_last = saved.snapshot is not None and saved.snapshot.manifest["cause"] == FINAL
+        if not (is_last or self.has_trained_before()):
+            info(
+                f"if the job had finished steps after step {saved.step}, they are lost: the "
+                "archive has no later one, and the shared folder no record of them",
+                always=True,
             )
 
     def _why_not_later(self, saved: SavedState | None, finder: StateFinder) -> str:
@@ -181,6 +264,10 @@ class Resumer:
             return f"its state is not saved, because {why}"
         if self._wrong_step is not None:
             return f"step {self._wrong_step} went wrong"
+        if self._up_to is not None:
+            return f"the script calls restore(up_to={self._up_to})"
+        if saved and saved.source == "archive":
+            return "the shared folder has no sound snapshot, and the archive none of a later step"
         if finder.skipped:
             return "a newer snapshot is damaged"
         if saved and saved.source == "memory" and (not saved.snapshot or identity.world == 1):
@@ -196,8 +283,17 @@ class Resumer:
         identity = self._identity
         assert identity.root is not None
         is_comparable = "run" in saved and saved["slot"] == identity.slot
-        why = run_identity.differences(saved["run"], here["run"]) if is_comparable else ""
+        why = ""
+        credentials: list[str] = []
+        if is_comparable:
+            why, credentials = run_identity.differences(saved["run"], here["run"], self._arguments)
         if on_all_ranks(not why, identity.world):
+            if credentials:
+                info(
+                    f"the run is continued with another value in {', '.join(credentials)}, which "
+                    "is taken for a credential. For a new run, set OUTRIDER_JOB to another name",
+                    always=identity.slot == 0,
+                )
             return
         text = (
             f"step {saved['step']} in {job_folder(identity.root, identity.job)} was saved by a run "

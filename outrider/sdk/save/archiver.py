@@ -1,4 +1,4 @@
-"""Upload committed periodic snapshots to the archive, beside the training.
+"""Upload periodic snapshots and a run's last one to the archive, beside the training.
 
 Each rank uploads its own shard. Uploads may be slower than snapshots, and all ranks must leave out
 the same ones: slot 0 marks the newest in the shared folder whenever the last upload is complete.
@@ -14,7 +14,7 @@ from outrider.sdk.log import info, warn_once
 from outrider.sdk.save.snapshotter import RankContext
 from outrider.snapshots.archive import Archive, ArchiveError
 from outrider.snapshots.fence import check_fence
-from outrider.snapshots.layout import ARCHIVING, job_folder, shard_name, step_name
+from outrider.snapshots.layout import ARCHIVING, job_folder, step_name
 from outrider.snapshots.restore import read_set
 
 _POLL_SECONDS: Final = 0.5
@@ -37,7 +37,7 @@ class Archiver(threading.Thread):
         self._closed = False
 
     def add(self, step: int) -> None:
-        """Offer a snapshot that has a shard of this rank."""
+        """Offer a snapshot that may have a shard of this rank; it need not be complete yet."""
         self._steps.append(step)
 
     def close(self, seconds: float) -> None:
@@ -64,18 +64,29 @@ class Archiver(threading.Thread):
                 time.sleep(_POLL_SECONDS)
 
     def _waiting(self) -> list[int]:
-        return [step for step in sorted(self._steps, reverse=True) if step > self._done]
+        return [step for step in sorted(self._steps.copy(), reverse=True) if step > self._done]
 
     def _upload(self, step: int) -> bool:
-        """Upload this rank's part; return False if slot 0 has not chosen this snapshot."""
+        """Upload this rank's part; return False if it is not complete, or not chosen by slot 0."""
         identity = self._identity
         folder = job_folder(self._root, identity.job) / step_name(step)
+        try:
+            snapshot = read_set(step, folder, identity.job, slot=identity.slot)
+        except FileNotFoundError:
+            return False
+        has_shard = snapshot.owner(identity.slot) == identity.slot
+        if identity.slot and not has_shard:
+            return True
+        if step == self._context.progress.restored_on_disk and self._archive.has(step):
+            return True
         if identity.slot == 0:
+            self._archive.remove_retired(step)
             (folder / ARCHIVING).touch()
         elif not (folder / ARCHIVING).exists():
             return False
         began = time.monotonic()
-        self._archive.upload(folder / shard_name(identity.slot, identity.fence))
+        if has_shard:
+            self._archive.upload(folder / snapshot.shard(identity.slot)["file"])
         if identity.slot == 0:
             self._complete(step, folder)
             (folder / ARCHIVING).unlink()

@@ -76,7 +76,8 @@ class Snapshotter:
 
     Args:
         context: of the run.
-        on_periodic: called with the step of each periodic snapshot that is committed.
+        archive: called with the step of each periodic snapshot that is committed, and of the last
+            one of a rank that is stopped.
 
     Attributes:
         written: newest step that is known to be committed.
@@ -84,8 +85,8 @@ class Snapshotter:
         superseded: why this rank must not write any more; empty: it may.
     """
 
-    def __init__(self, context: RankContext, on_periodic: Callable[[int], None] | None) -> None:
-        self._on_periodic = on_periodic
+    def __init__(self, context: RankContext, archive: Callable[[int], None] | None) -> None:
+        self._archive = archive
         self._context = context
         self._identity = context.identity
         self._limits = context.options.limits
@@ -358,8 +359,10 @@ class Snapshotter:
             self._notify("committed", step, manifest=str(result.manifest), **details)
             size = f"{request.label.length / 1e6:.1f} MB of this rank in {result.seconds:.2f} s"
             info(f"snapshot of step {step} committed ({request.cause}): {size}")
-            if request.cause == "periodic" and self._on_periodic is not None:
-                self._on_periodic(step)
+            # After a fault, or on an order, a lost rank would not upload its shard.
+            is_stopped = not ordered and self._context.progress.failure is None
+            if self._archive is not None and (request.cause == "periodic" or is_stopped):
+                self._archive(step)
             return
         self._notify(
             "failed", request.label.step, result.error, reason=result.reason or None, **details

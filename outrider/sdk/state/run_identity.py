@@ -2,23 +2,24 @@
 
 import hashlib
 import os
-import re
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, Final
 
+from outrider.formats import refusal
+from outrider.sdk.state import command_line
 from outrider.sdk.state.optimizers import AttachedOptimizer
+from outrider.snapshots.errors import LaterReleaseError
 from outrider.snapshots.manifest import RunFacts
 
 #: Set to 1, a start continues the snapshots of a run that it differs from.
 CONTINUE_VARIABLE: Final = "OUTRIDER_CONTINUE"
 
-#: Options that differ between two starts of one run, and secrets, which are not stored.
-_LEFT_OUT: Final = re.compile(
-    r"-*(?:(?:local|node|global|machine)_?rank|rank|master_(?:addr|address|port)|dist_url"
-    r"|init_method|rdzv\w*|(?:auto_?)?resume\w*|[\w.]*(?:token|secret|password|api_?key))"
-)
+#: Format 1 has the words of the command line, and format 2 digests of its arguments.
+FORMAT: Final = 2
+#: Format 1 has a digest in place of a longer word, and one of all further words.
 _WORD_LENGTH_MAX: Final = 200
-_WORDS_MAX: Final = 256
+_WORDS_MAX: Final = 255
+_SALT_BYTES: Final = 16
 _GROUPS_MAX: Final = 16
 _SHOWN_MAX: Final = 4
 #: How an optimizer computes, not what.
@@ -34,9 +35,7 @@ def describe(
         number: which `attach` of the process it is, from 1.
         arguments: the command line, with the script.
     """
-    words = [os.path.basename(arguments[0]), *_kept(arguments[1:])] if arguments else []
-    if len(words) > _WORDS_MAX:
-        words[_WORDS_MAX:] = [_digest(" ".join(words[_WORDS_MAX:]))]
+    salt = os.urandom(_SALT_BYTES).hex()
     settings: dict[str, str] = {}
     groups: dict[str, str] = {}
     for name, optimizer in optimizers.items():
@@ -49,20 +48,51 @@ def describe(
             for key in ("lr", "weight_decay"):
                 if key in own:
                     groups[f"{prefix}{key} of group {index}"] = own[key]
-    return {"number": number, "command": words, "optimizer": settings, "groups": groups}
+    return {
+        "format": FORMAT,
+        "number": number,
+        "command": [os.path.basename(one) for one in arguments[:1]],
+        "salt": salt,
+        "arguments": command_line.digests(command_line.parse(arguments[1:]), salt),
+        "optimizer": settings,
+        "groups": groups,
+    }
 
 
-def differences(saved: RunFacts, here: RunFacts) -> str:
-    """Return how this start differs from the run that saved a state; empty: it does not."""
+def differences(saved: RunFacts, here: RunFacts, arguments: Sequence[str]) -> command_line.Changes:
+    """Return how this start differs from the run that saved a state, without a value of either.
+
+    Args:
+        arguments: the command line that `here` describes.
+
+    Raises:
+        LaterReleaseError: a later release has saved it.
+    """
+    if reason := refusal(saved.get("format", 1), FORMAT):
+        raise LaterReleaseError(f"the snapshot's description of its run {reason}")
     found = list(_changed(saved["optimizer"], here["optimizer"]))
     if not found:
         found += _changed(saved["groups"], here["groups"])
-    if saved["command"] != here["command"]:
-        was, now = (" ".join(one["command"]) for one in (saved, here))
-        same = next((at for at, one in enumerate(was) if now[at : at + 1] != one), len(was))
-        start = was.rfind(" ", 0, max(0, same - 60)) + 1
-        found.append(f"the command line was `{_cut(was, start)}`, here `{_cut(now, start)}`")
-    return "; ".join(found[-_SHOWN_MAX:])
+    if saved["command"][:1] != here["command"]:
+        was, now = ("".join(one["command"][:1]) for one in (saved, here))
+        found.append(f"the script was {was}, here {now}")
+    if "arguments" in saved:
+        changes = command_line.compare(
+            saved["arguments"], saved["salt"], command_line.parse(arguments[1:])
+        )
+    else:
+        changes = _changes_since_format_1(saved["command"][1:], arguments[1:])
+    found += filter(None, [changes.settings])
+    return changes._replace(settings="; ".join(found[-_SHOWN_MAX:]))
+
+
+def _changes_since_format_1(saved: Sequence[str], words: Sequence[str]) -> command_line.Changes:
+    kept = [one for _, one in command_line.kept_words(words)]
+    shortened = [one if len(one) <= _WORD_LENGTH_MAX else _digest(one) for one in kept]
+    if rest := shortened[_WORDS_MAX:]:
+        shortened[_WORDS_MAX:] = [_digest(" ".join(rest))]
+    before = command_line.digests(command_line.parse(saved), "")
+    return command_line.compare(before, "", command_line.parse(shortened))
 
 
 def continues_any() -> bool:
@@ -77,21 +107,6 @@ def _changed(saved: Mapping[str, str], here: Mapping[str, str]) -> Iterator[str]
             yield f"{key} was {was}, here {here[key]}"
 
 
-def _kept(words: Iterable[str]) -> Iterator[str]:
-    takes_value = False
-    for word in words:
-        name, equals, _ = word.partition("=")
-        if takes_value and not word.startswith("-"):
-            takes_value = False
-        elif (equals or word.startswith("-")) and _LEFT_OUT.fullmatch(
-            name.lstrip("-").replace("-", "_").lower()
-        ):
-            takes_value = not equals
-        else:
-            takes_value = False
-            yield word if len(word) <= _WORD_LENGTH_MAX else _digest(word)
-
-
 def _plain(settings: Mapping[str, Any]) -> dict[str, str]:
     """Return the settings that are numbers: a tensor may be on a device."""
     return {
@@ -104,8 +119,3 @@ def _plain(settings: Mapping[str, Any]) -> dict[str, str]:
 
 def _digest(text: str) -> str:
     return "#" + hashlib.blake2b(text.encode(errors="replace"), digest_size=6).hexdigest()
-
-
-def _cut(text: str, start: int) -> str:
-    shown = " ".join(text[start : start + 160].split())
-    return ("..." if start else "") + shown + ("..." if len(text) > start + 160 else "")
