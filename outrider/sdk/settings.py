@@ -125,8 +125,8 @@ class Limits:
             of the network.
         hold_seconds: how long a rank that raised a communication error stays alive, waiting for a
             command. The quorum needs seconds; a cluster that is silent for a minute has no leader.
-        grace_seconds: how long a rank lives after SIGTERM without a command. Schedulers commonly
-            kill 10 to 30 s after it.
+        grace_seconds: how long a rank that could not save by itself after SIGTERM waits for a
+            command. Schedulers commonly kill 10 to 30 s after it.
         patience_seconds: how long a snapshot waits for ranks that do not write.
         publish_seconds: deadline of a snapshot that the rank writes without a command.
         stuck_seconds: a snapshot is waited for beyond its deadline, until it has made no progress

@@ -96,9 +96,6 @@ class Snapshotter:
         self.superseded = ""
         self._results: dict[int, bool] = {}
         self._report_at = 0.0
-        self._unordered_until: float | None = None
-        #: The steps that `finish_unordered` began to write.
-        self._unordered_steps = range(0)
 
     def copy(self, cause: str, incident: str = "") -> Label | None:
         """Return a complete copy of the last finished step.
@@ -170,27 +167,6 @@ class Snapshotter:
             step=label.step,
             deadline=now + self._limits.publish_seconds,
         )
-
-    def finish_unordered(self, now: float) -> bool:
-        """Save without a command; return True when it is done, failed or impossible.
-
-        Ranks with different states must save the same step, and each begins by its own clock. So
-        one that finishes its step in flight saves that too: the others cannot get further.
-        """
-        step = self._context.copier.last_step
-        steps = self._unordered_steps
-        if self._unordered_until is None:
-            self._unordered_until = now + 2 * self._limits.publish_seconds
-            self._unordered_steps = range(step, step + 1)
-            return self.written >= step or not self.write_unordered(now)
-        if self.written in steps:
-            return True
-        if self._context.writer.progressing():
-            self._unordered_until = max(self._unordered_until, now + self._limits.publish_seconds)
-        if step not in steps and len(self._context.holders.writers()) > 1:
-            self._unordered_steps = range(steps.start, step + 1)
-            self.write_unordered(now)
-        return now >= self._unordered_until or not self._context.writer.busy()
 
     def check_superseded(self) -> None:
         """Find out whether a newer attempt replaced this one while the process was frozen.
@@ -364,6 +340,8 @@ class Snapshotter:
             if self._archive is not None and (request.cause == "periodic" or is_stopped):
                 self._archive(step)
             return
+        if not (ordered or result.reason) and request.label.step < self.written:
+            return  # the ranks have met at a later step, so nothing is lost
         self._notify(
             "failed", request.label.step, result.error, reason=result.reason or None, **details
         )
