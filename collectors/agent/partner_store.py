@@ -17,6 +17,7 @@ from collectors.agent.slots import RankIdentity
 from collectors.runtime.files import replace_file
 from outrider.protocol import area
 from outrider.protocol.wire import UNREADABLE
+from outrider.system.host_memory import free_bytes
 
 #: Part of the file system for the copies of one sender. This node's ranks of the same job need
 #: about as much as the sender's, so a job that fits stays below it.
@@ -103,7 +104,9 @@ class CopyStore:
         needed = sum(area.area_bytes(_room(one.copy_bytes)) for one in new)
         free = os.statvfs(self._folder)
         is_beyond_limit = 0 < self._bytes_max < kept_bytes(self._folder) + needed
-        return 2 * needed <= free.f_bavail * free.f_frsize and not is_beyond_limit
+        return (
+            2 * needed <= min(free.f_bavail * free.f_frsize, free_bytes()) and not is_beyond_limit
+        )
 
     def remove_old(self) -> None:
         """Remove the copies of jobs that have ended."""
@@ -143,6 +146,8 @@ class CopyStore:
         total = kept_bytes(self._folder, without=path) + area.area_bytes(room)
         if area.area_bytes(room) > free.f_bavail * free.f_frsize or 0 < self._bytes_max < total:
             raise OSError(f"no room for two copies of {room} bytes in {self._folder}")
+        if 2 * area.area_bytes(room) > free_bytes():
+            raise OSError(f"two copies of {room} bytes would take over half of the free memory")
         own = self._bytes_of(sender, without=path) + area.area_bytes(room)
         if sender and own > SENDER_PART * free.f_blocks * free.f_frsize:
             raise OSError(f"{sender} has used its part of {self._folder}")

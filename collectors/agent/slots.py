@@ -24,6 +24,7 @@ import msgspec
 from collectors.runtime.files import list_folder, replace_file
 from outrider.protocol import area, cells, progress_page
 from outrider.protocol.wire import UNREADABLE
+from outrider.system.host_memory import free_bytes
 from outrider.system.linux import fix_size, has_fixed_size, memory_file
 
 #: Bound against a runaway program; more than any node has. One user gets at most half, the next one
@@ -254,6 +255,15 @@ class Slot:
     def size_bytes(self) -> int:
         """Memory of its copy areas."""
         return area.area_bytes(self.rank.copy_bytes) + self.previous_bytes
+
+    @property
+    def pending_bytes(self) -> int:
+        """Memory that its copy area is about to take."""
+        if not (self.reserved or self.has_no_room):
+            with contextlib.suppress(OSError):
+                allocated = self.copy.lstat().st_blocks * 512
+                return max(0, area.area_bytes(self.rank.copy_bytes) - allocated)
+        return 0
 
     def areas(self) -> list[tuple[Path, int]]:
         """Return its copy areas, each with the bytes that it was given."""
@@ -563,6 +573,13 @@ class SlotTable:
             )
         if area.area_bytes(rank.copy_bytes) > free.f_bavail * free.f_frsize:
             raise SlotError(f"no room for two copies of {rank.copy_bytes} bytes in {self._folder}")
+        # The size of a file system in memory says nothing of what the training has left free.
+        asked = area.area_bytes(rank.copy_bytes) + sum(slot.pending_bytes for slot in self)
+        if rank.copy_bytes and 2 * asked > (available := free_bytes()):
+            raise SlotError(
+                f"no room for two copies of {rank.copy_bytes} bytes: with other ranks' they "
+                f"would take over half of the node's free memory ({available:.0f} bytes)"
+            )
 
     def _reserve(self, slot: Slot, done: Callable[[Slot | None, str], None]) -> None:
         try:

@@ -331,6 +331,19 @@ def test_refuses_copy_larger_than_free_memory(tmp_path: Path) -> None:
     assert answer.slot is None and "no room" in answer.reason
 
 
+def test_ranks_that_ask_at_once_get_half_of_the_nodes_free_memory(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("collectors.agent.slots.free_bytes", lambda: 14 << 20)
+    monkeypatch.setattr(Slot, "reserve", lambda _: None)  # no allocation has begun yet
+    table = SlotTable(tmp_path, "b")
+    for slot in range(8):
+        table.assign(rank(slot=slot, rank=slot, copy_bytes=1 << 20), lambda *_: None)
+    assert len(table) == 3
+    for one in table:
+        one.remove()
+
+
 def test_refuses_more_slots_than_allowed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("collectors.agent.slots.SLOTS_MAX", 1)
     table = SlotTable(tmp_path, "b")

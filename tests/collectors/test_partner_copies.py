@@ -202,6 +202,14 @@ def test_hands_a_copy_back_for_the_key_of_its_attempt_only(tmp_path):
         fetch_copy(place, "ab12", "j", 3, range(9))
 
 
+def test_keeps_no_copies_of_other_nodes_without_free_memory(tmp_path, monkeypatch):
+    monkeypatch.setattr("collectors.agent.partner_store.free_bytes", lambda: 20_000)
+    pair = Pair(tmp_path)
+    pair.copy(4, b"x")
+    assert not pair.sender.send_new()
+    assert pair.partner.figures()["partner_copies_bytes"] == 0
+
+
 @pytest.mark.parametrize(("limit", "used"), [(12_288, 12_288), (12_287, 0)])
 def test_keeps_copies_of_other_nodes_up_to_a_limit(tmp_path, limit, used):
     pair = Pair(tmp_path, bytes_max=limit)
