@@ -321,7 +321,10 @@ def make_options(given: Arguments, environment: dict[str, str]) -> "LaunchOption
     """
     from outrider.launcher import launch_plan as parts
     from outrider.launcher.coordinator import JobPlan
+    from outrider.snapshots.layout import why_not_a_folder
 
+    if why := why_not_a_folder(environment.get("OUTRIDER_SNAPSHOTS", "")):
+        raise InputError(why, key="OUTRIDER_SNAPSHOTS")
     tasks = environment.get("SLURM_STEP_TASKS_PER_NODE") or "1"  # such as 8(x2),4
     if any(count.partition("(")[0] != "1" for count in tasks.split(",")):
         raise InputError("srun must start one launcher a node: add --ntasks-per-node=1")

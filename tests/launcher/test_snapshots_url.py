@@ -1,0 +1,15 @@
+"""A URL in place of the folder of snapshots is refused before anything starts."""
+
+from click.testing import CliRunner
+
+from outrider.errors import InputError
+from outrider.launcher.command import run
+
+
+def test_a_url_is_refused_with_a_pointer_to_the_archive(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    variables = {"OUTRIDER_SNAPSHOTS": "S3://me:MADEUP@bucket/runs"}
+    error = CliRunner().invoke(run, ["missing.py"], env=variables).exception
+    assert isinstance(error, InputError)
+    assert "OUTRIDER_ARCHIVE" in str(error) and "MADEUP" not in str(error)
+    assert not list(tmp_path.iterdir())
