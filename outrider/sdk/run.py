@@ -157,7 +157,12 @@ class Run:
             self._archiver = Archiver(context, identity.root)
         self._snapshotter = Snapshotter(context, self._archiver.add if self._archiver else None)
         self._side = SideThread(
-            context, self._snapshotter, self._sigterm, peers or {}, gpu_uuid=self._device.uuid()
+            context,
+            self._snapshotter,
+            self._sigterm,
+            peers or {},
+            gpu_uuid=self._device.uuid(),
+            is_uploading=self._archiver.is_busy if self._archiver else bool,
         )
         self._odd_steps = OddSteps(self._side.notify_figures, has_scaler=state.has_scaler)
         self._samples: object = None

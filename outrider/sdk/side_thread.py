@@ -334,9 +334,11 @@ class SideThread(threading.Thread):
         end_process: Callable[[int], None] = os._exit,
         *,
         gpu_uuid: str | None = None,
+        is_uploading: Callable[[], bool] = bool,
     ) -> None:
         super().__init__(name="outrider-side", daemon=True)
         self._context = context
+        self._is_uploading = is_uploading
         self._identity = context.identity
         self._limits = context.options.limits
         self._progress = context.progress
@@ -689,7 +691,10 @@ class SideThread(threading.Thread):
                 self._situation = "running"
             return
         saved_step = max(self._snapshotter.written, progress.restored_on_disk)
-        may_be_ordered = self._awaits_command() and now < sigterm_t + self._limits.grace_seconds
+        has_time = now < sigterm_t + self._limits.grace_seconds
+        if has_time and self._is_uploading():
+            return
+        may_be_ordered = has_time and self._awaits_command()
         if saved_step >= self._copier.last_step or (is_over and not may_be_ordered):
             self._exit(EXIT_SIGTERM, "sigterm", "SIGTERM")
 

@@ -55,7 +55,7 @@ for batch in torch.utils.data.DataLoader(torch.randn(100, 4), num_workers=worker
 def start(tmp_path: Path, agent):
     processes = []
 
-    def start(kind: str) -> subprocess.Popen[str]:
+    def start(kind: str, **more: str) -> subprocess.Popen[str]:
         (tmp_path / "train.py").write_text(SCRIPT)
         variables = {
             "OUTRIDER_JOB": "j",
@@ -65,7 +65,7 @@ def start(tmp_path: Path, agent):
         process = subprocess.Popen(
             [sys.executable, "train.py", kind],
             cwd=tmp_path,
-            env=plain_environment() | variables,
+            env=plain_environment() | variables | more,
             stdout=subprocess.PIPE,
             text=True,
             start_new_session=True,
@@ -87,6 +87,13 @@ def test_a_rank_saves_at_once_although_an_agent_could_send_an_order(start, tmp_p
     process.terminate()
     assert process.wait(SECONDS) == 143
     assert newest_step(tmp_path / "snapshots", "j") == 2
+
+
+def test_a_stopped_rank_uploads_its_last_step(start, tmp_path):
+    process = start("hangs", OUTRIDER_ARCHIVE=f"file://{tmp_path}/archive")
+    process.terminate()
+    assert process.wait(SECONDS) == 143
+    assert newest_step(tmp_path / "archive", "j") == 2
 
 
 def test_a_script_with_its_own_handler_is_saved_and_not_ended(start, tmp_path):

@@ -40,6 +40,10 @@ class Archiver(threading.Thread):
         """Offer a snapshot that may have a shard of this rank; it need not be complete yet."""
         self._steps.append(step)
 
+    def is_busy(self) -> bool:
+        """Return whether a snapshot that was offered has yet to be uploaded."""
+        return self.is_alive() and bool(self._waiting())
+
     def close(self, seconds: float) -> None:
         """End the thread after the newest snapshot; wait for it at most `seconds`."""
         self._closed = True
