@@ -982,7 +982,8 @@ class Recovery:
             state["replaced"], dict[str, tuple[int, tuple[Replace, ...]]]
         )
         self.failures = {
-            job: FailureCount(*map(int, numbers)) for job, numbers in state["loops"].items()
+            job: FailureCount(int(committed), int(failures), int(attempt))
+            for job, (committed, failures, attempt) in state["loops"].items()
         }
         self.restarts = msgspec.convert(state.get("restarts", {}), dict[str, NewestRestart])
         self.released_fence = dict(state.get("released", {}))
