@@ -579,7 +579,7 @@ async def scheduler_reports(config: Config, ledger: Ledger) -> AsyncIterator[Non
     send = WitnessClient(witnesses, security).send
     watched = [one for one in settings.kubernetes if one.watch_kueue and one.rank_map]
     work = [*readers(settings, send), *(KueueWatch(one, send).run() for one in watched)]
-    work += [SuspensionReporter(one, ledger, send).run() for one in settings.slurm]
+    work += [SuspensionReporter(slurm, ledger, send).run() for slurm in settings.slurm]
     tasks = [asyncio.ensure_future(one) for one in work]
     try:
         yield

@@ -428,13 +428,19 @@ class Processes(Collector):
         node, only_socket = self.context.node, self.context.section.ranks_of_socket
         self._exclude(pid for pid, one in self._known.items() if self._is_left_behind(one))
         processes = (
-            one if belongs_to_node(one, node, only_socket) else replace(one, environment={})
-            for one in self._known.values()
+            process
+            if belongs_to_node(process, node, only_socket)
+            else replace(process, environment={})
+            for process in self._known.values()
         )
         before = dict(self._ranks)
-        self._tree = tree = ProcessTree(processes, before, {one.pid for one in self._update.ranks})
+        self._tree = tree = ProcessTree(
+            processes, before, {rank.pid for rank in self._update.ranks}
+        )
         self._exclude(tree.excluded)
-        selected = {one.root: one for one in of_first_user(tree.ranks, before, self._update.users)}
+        selected = {
+            rank.root: rank for rank in of_first_user(tree.ranks, before, self._update.users)
+        }
         ended = {descriptor for descriptor, _ in self._epoll.poll(0)}
         for root in before.keys() - selected.keys():
             # Such as torchrun's own process, now that it has workers. An exit is reported later.

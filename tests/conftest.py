@@ -30,6 +30,7 @@ EXPECTED_SKIPS = {
     "users may not make namespaces here",
     "journald does not run here",
     "the checkout has no history",
+    "the exit code of a reaped process needs Linux 6.15",
 }
 
 

@@ -70,8 +70,8 @@ def escape(text: str, markup: Markup) -> str:
     if markup == "none":
         return text
     parts = COMMAND_IN_TEXT.split(text)
-    parts[::2] = [_prose(one, markup) for one in parts[::2]]
-    parts[1::2] = [_command(one, markup) for one in parts[1::2]]
+    parts[::2] = [_prose(part, markup) for part in parts[::2]]
+    parts[1::2] = [_command(part, markup) for part in parts[1::2]]
     return escape_link("".join(parts), markup)
 
 

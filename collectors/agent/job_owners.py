@@ -152,7 +152,7 @@ class JobOwners:
     def _save(self) -> None:
         if self._path is not None:
             body = msgspec.json.encode(_Stored(FORMAT, self._boot, self._jobs))
-            with contextlib.suppress(OSError):  # the next agent learns the owners anew
+            with contextlib.suppress(OSError):  # the next agent learns the owners again
                 replace_file(self._path, body, private=True)
 
 

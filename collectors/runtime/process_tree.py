@@ -189,7 +189,7 @@ class ProcessTree:
         wrapper = self._processes.get(rank.wrapper)
         if wrapper is None or wrapper.pid in self.excluded or wrapper.pid in self._below:
             return False
-        return all((one.job, one.rank) != (rank.job, rank.rank) for one in self.ranks)
+        return all((other.job, other.rank) != (rank.job, rank.rank) for other in self.ranks)
 
     def is_related(self, pid: int, others: Collection[int]) -> bool:
         """Return whether a process is one of `others`, or above one of them."""
@@ -227,9 +227,11 @@ class ProcessTree:
         siblings = [pid for some in numbered.values() if len(some) > 1 for pid in some.values()]
         self.excluded.difference_update(siblings)  # the first may have been seen alone
         for pid in (*started, *siblings):
-            above = [one.pid for one in self._ancestors(pid) if one.pid in self._named]
+            above = [
+                ancestor.pid for ancestor in self._ancestors(pid) if ancestor.pid in self._named
+            ]
             # What a worker of torchrun starts is its helper, even another torchrun.
-            if not any(self._has(one, "TORCHELASTIC_RUN_ID") for one in above):
+            if not any(self._has(ancestor, "TORCHELASTIC_RUN_ID") for ancestor in above):
                 self.excluded.update(above)
 
     def _is_helper(self, pid: int, attached: Collection[int]) -> bool:
@@ -262,7 +264,7 @@ class ProcessTree:
         """
         if pid not in self._processes:
             return None
-        above = (one for one in self._ancestors(pid) if not one.is_wrapper)
+        above = (ancestor for ancestor in self._ancestors(pid) if not ancestor.is_wrapper)
         warm, launcher = next(above, None), next(above, None)
         if warm is None or warm.may_be_rank or launcher is None or not launcher.is_launcher:
             return None
@@ -303,8 +305,8 @@ class ProcessTree:
         Where torchrun or `outrider run` starts a job's ranks, no other process is one. Of several
         Slurm steps, the one with most tasks counts, then the busiest; the batch script comes last.
         """
-        launchers = [one for one in self._processes.values() if one.is_launcher]
-        launched = {(one.user, job_name(one.environment)) for one in launchers}
+        launchers = [process for process in self._processes.values() if process.is_launcher]
+        launched = {(launcher.user, job_name(launcher.environment)) for launcher in launchers}
         workers = [rank for rank in ranks if self._has(rank.pid, "TORCHELASTIC_RUN_ID")]
         launched.update((rank.user, rank.job) for rank in workers)
         tasks = []
@@ -313,8 +315,10 @@ class ProcessTree:
                 tasks.append(rank)
             elif not self._has(rank.pid, "TORCHELASTIC_RUN_ID"):
                 self.excluded.add(rank.pid)
-        main = {(one.user, one.job): self._step(one) for one in sorted(tasks, key=self._standing)}
-        return workers + [one for one in tasks if self._step(one) == main[one.user, one.job]]
+        main = {
+            (task.user, task.job): self._step(task) for task in sorted(tasks, key=self._standing)
+        }
+        return workers + [task for task in tasks if self._step(task) == main[task.user, task.job]]
 
     def _step(self, rank: RankProcess) -> str | None:
         return self._processes[rank.pid].environment.get("SLURM_STEP_ID")
@@ -335,9 +339,11 @@ class ProcessTree:
         kept = []
         for candidates in same.values():
             parent = self._processes[candidates[0].root].parent
-            siblings = [one for one in candidates if self._processes[one.root].parent == parent]
+            siblings = [rank for rank in candidates if self._processes[rank.root].parent == parent]
             busiest = max(siblings, key=lambda one: self._work(one.pid))
-            self.rivals.update(one.pid for one in siblings if one is not busiest)
-            self.excluded.update({one.pid for one in candidates} - {one.pid for one in siblings})
+            self.rivals.update(rank.pid for rank in siblings if rank is not busiest)
+            self.excluded.update(
+                {rank.pid for rank in candidates} - {rank.pid for rank in siblings}
+            )
             kept.append(busiest)
         return kept

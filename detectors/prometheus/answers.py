@@ -48,7 +48,7 @@ class Answer(msgspec.Struct, Generic[T]):
     def omissions(self) -> list[str]:
         """Return why series may be missing from this answer; empty: it is complete."""
         # Remarks of the query engine are about the expression, not about missing data.
-        found = [one for one in self.warnings or () if not one.startswith("PromQL ")]
+        found = [warning for warning in self.warnings or () if not warning.startswith("PromQL ")]
         return [*found, "some of its storage did not answer"] if self.is_partial else found
 
 

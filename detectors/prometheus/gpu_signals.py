@@ -49,8 +49,8 @@ class Gpu:
 
     def gauge_times(self) -> list[list[float]]:
         """Return the times of the samples in this piece, for each gauge that shows the GPU."""
-        gauges = (one for one in self.tracks if one.channel.measure in PRESENCE)
-        return [[t for t, value in one.points if value is not None] for one in gauges]
+        gauges = (track for track in self.tracks if track.channel.measure in PRESENCE)
+        return [[t for t, value in gauge.points if value is not None] for gauge in gauges]
 
 
 @dataclass(slots=True)

@@ -32,7 +32,7 @@ def remove_secrets(folder: Path) -> None:
         with contextlib.suppress(FileNotFoundError):
             values.update(_VALUE.findall(path.read_bytes()))
             path.unlink()
-    for path in (one for one in files if one.parent.name == REPLICAS):
+    for path in (file for file in files if file.parent.name == REPLICAS):
         with contextlib.suppress(FileNotFoundError):
             values.update(_COPIES_KEY.findall(path.read_bytes()))
     with contextlib.suppress(OSError):

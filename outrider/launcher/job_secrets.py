@@ -96,7 +96,9 @@ class JobSecrets:
     @property
     def values(self) -> tuple[bytes, ...]:
         """The secrets."""
-        found = (one for source in self._sources.values() for one in source.first + source.newest)
+        found = (
+            secret for source in self._sources.values() for secret in source.first + source.newest
+        )
         return tuple(dict.fromkeys(found))
 
     @property

@@ -252,7 +252,9 @@ class _Entry:
 
 def _calls(entries: list[dict[Any, Any]], status: dict[str, Status]) -> tuple[Call, ...]:
     """Return the calls of a dump. Those of a batch get the state of the batch."""
-    numbers = [number for one in entries if (number := _integer(one.get("record_id"))) is not None]
+    numbers = [
+        number for entry in entries if (number := _integer(entry.get("record_id"))) is not None
+    ]
     # A dump with `onlyActive` leaves out the ends of completed batches, but not their calls.
     has_gaps = any(after > before + 1 for before, after in pairwise(numbers))
     found = []
@@ -274,7 +276,7 @@ def _calls(entries: list[dict[Any, Any]], status: dict[str, Status]) -> tuple[Ca
                 entry.call = replace(call, p2p=True, seq=entry.transfers or 0)
         earlier.append(entry)
         found.append(entry)
-    return tuple(one.call for one in found)
+    return tuple(record.call for record in found)
 
 
 def _counter(entry: dict[Any, Any], key: str) -> int | None:

@@ -19,7 +19,7 @@ def summarize(dump: RankDump) -> dict[str, GroupRecord]:
     for call in dump.calls:
         calls[call.group].append(call)
     # Unless TORCH_NCCL_ENABLE_TIMING is set, PyTorch does not record what a device has started.
-    is_timed = any(one.started >= 0 for one in dump.status.values()) or any(
+    is_timed = any(status.started >= 0 for status in dump.status.values()) or any(
         call.state == "started" for call in dump.calls
     )
     has_transfers = any(call.p2p for call in dump.calls)

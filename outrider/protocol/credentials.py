@@ -191,7 +191,9 @@ class NodeKeys:
             return None
         generation = int(token.removeprefix(TOKEN_PREFIX).partition(".")[0])
         own = next(
-            one for one in self._candidates(node, generation) if compare_digest(one.token, token)
+            candidate
+            for candidate in self._candidates(node, generation)
+            if compare_digest(candidate.token, token)
         )
         keys = [launcher_key(key) for key in (*self._keys, *shared_keys)]
         return wrap_keys(keys, own.heartbeat_key)

@@ -57,7 +57,7 @@ def retire(folder: Path, after: int) -> Path | None:
     if not _has_later(folder, after):
         return None
     names = (folder / RETIRED / str(number) for number in itertools.count(1))
-    target = next(one for one in names if not one.exists())
+    target = next(name for name in names if not name.exists())
     _move_later(folder, after, target)
     return target
 

@@ -63,7 +63,7 @@ def free_bytes(proc: Path = Path("/proc")) -> float:
 def is_in_memory(folder: Path, proc: Path = Path("/proc")) -> bool:
     """Return whether the files in a folder are kept in the machine's memory."""
     real = folder.resolve()
-    above = [one for one in reversed(_mounts(proc)) if real.is_relative_to(one.point)]
+    above = [mount for mount in reversed(_mounts(proc)) if real.is_relative_to(mount.point)]
     nearest = max(above, key=lambda one: len(one.point.parts), default=None)
     return nearest is not None and nearest.kind in _FILE_SYSTEMS_IN_MEMORY
 
@@ -90,8 +90,8 @@ def _groups(proc: Path) -> Iterator[tuple[Path, _Controller]]:
         if mount.kind in own and (mount.kind == "cgroup2" or "memory" in mount.options):
             group = own[mount.kind]
             below = group.relative_to(mount.root) if group.is_relative_to(mount.root) else Path()
-            for one in (below, *below.parents):
-                yield mount.point / one, _CONTROLLERS[mount.kind]
+            for level in (below, *below.parents):
+                yield mount.point / level, _CONTROLLERS[mount.kind]
 
 
 def _mounts(proc: Path) -> list[_Mount]:

@@ -273,7 +273,7 @@ class StreamDevice:
             return
         self._pinned_bytes[area] = part.stop
         pinning = Pinning(self._module, self.first.index, area, part)
-        self._pinnings = [*(one for one in self._pinnings if one.is_active), pinning]
+        self._pinnings = [*(earlier for earlier in self._pinnings if earlier.is_active), pinning]
         if why := pinning.failure:
             warn_once("pinned", f"the copy area could not be pinned ({why}): copies will be slower")
 

@@ -152,8 +152,8 @@ class StateFinder(contextlib.ExitStack):
 
     def later_steps(self, limit: int) -> list[int]:
         """Return the steps after `limit` that this rank knows of in any place, oldest first."""
-        steps = {one.step for one in self._sets} | {one.step for one in self._copies}
-        return sorted(one for one in steps.union(self._archived_steps) if one > limit)
+        steps = {saved.step for saved in self._sets} | {saved.step for saved in self._copies}
+        return sorted(step for step in steps.union(self._archived_steps) if step > limit)
 
     @property
     def skipped(self) -> bool:

@@ -400,7 +400,7 @@ class Copier:
                 on_launched()
         finally:
             if on_launched is not None:
-                self._device.finish()  # also of a spoiled copy, whose bytes would land in the next
+                self._device.finish()  # also of an invalid copy, whose bytes would land in the next
         if on_launched is not None and self._device.first is not None:
             self._is_untouched(boundary, motion)  # only the optimizer was ordered after the copy
         self._check_values(boundary, layout, area.view(label), ignored)

@@ -67,7 +67,7 @@ class RankArea(CopyArea):
         except OSError as error:
             for half in range(self.halves, 2):
                 if self.label(half).state != "whole":
-                    start, stop = (half_offset(self.room, one) for one in (half, half + 1))
+                    start, stop = (half_offset(self.room, index) for index in (half, half + 1))
                     with contextlib.suppress(OSError):
                         self.memory.madvise(mmap.MADV_REMOVE, start, stop - start)
             raise NoMemoryError(f"no memory for a copy: {error.strerror}") from None

@@ -143,7 +143,7 @@ class SnapshotWriter:
 
     def start(self, request: WriteRequest) -> bool:
         """Begin to write a copy; return False if too many writes hang, or the copy is gone."""
-        if sum(one.is_alive() for one in self._threads) >= _THREADS_MAX:
+        if sum(thread.is_alive() for thread in self._threads) >= _THREADS_MAX:
             return False
         if (area := self._copier.pin_copy(request.label)) is None:
             return False
@@ -221,8 +221,8 @@ def _private_copy(area: CopyArea, request: WriteRequest) -> tuple[CopyArea, Writ
     private.allocate(1)
     label = replace(request.label, half=0)
     target, source = (
-        torch.frombuffer(one, dtype=torch.uint8)
-        for one in (private.view(label), area.view(request.label))
+        torch.frombuffer(view, dtype=torch.uint8)
+        for view in (private.view(label), area.view(request.label))
     )
     target.copy_(source)  # without the interpreter's lock
     return private, replace(request, label=label)

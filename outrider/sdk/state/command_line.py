@@ -14,7 +14,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from typing import Final, NamedTuple
 
 #: Options that differ between two starts of one run.
-_OF_A_START: Final = re.compile(
+_PER_START_KEY: Final = re.compile(
     r"(?:local|node|global|machine)_?rank|rank|master_(?:addr|address|port)|dist_url"
     r"|init_method|rdzv\w*|(?:auto_?)?resume\w*"
 )
@@ -87,16 +87,18 @@ def parse(words: Sequence[str]) -> list[Argument]:
 def digests(arguments: Iterable[Argument], salt: str) -> list[str]:
     """Return what a snapshot stores of each argument."""
     return [
-        f"{_digest(one.setting, salt, _SETTING_DIGEST_BYTES)}"
-        f".{_digest(one.whole, salt, _WHOLE_DIGEST_BYTES)}"
-        for one in arguments
+        f"{_digest(argument.setting, salt, _SETTING_DIGEST_BYTES)}"
+        f".{_digest(argument.whole, salt, _WHOLE_DIGEST_BYTES)}"
+        for argument in arguments
     ]
 
 
 def compare(saved: Sequence[str], salt: str, arguments: Sequence[Argument]) -> Changes:
     """Return how these arguments differ from those whose `digests` were saved."""
     here = digests(arguments, salt)
-    settings_before, settings = ([one.partition(".")[0] for one in each] for each in (saved, here))
+    settings_before, settings = (
+        [digest.partition(".")[0] for digest in each] for each in (saved, here)
+    )
     if settings == settings_before:
         pairs = zip(arguments, saved, here, strict=True)
         return Changes("", list(dict.fromkeys(one.label for one, was, now in pairs if was != now)))
@@ -121,7 +123,7 @@ def kept_words(words: Iterable[str]) -> Iterator[tuple[int, str]]:
         if takes_value and not (word.startswith("-") and (_is_option(word) or _is_setting(name))):
             takes_value = False
         elif (equals or word.startswith("-")) and (
-            _OF_A_START.fullmatch(key) or _SECRET.fullmatch(key)
+            _PER_START_KEY.fullmatch(key) or _SECRET.fullmatch(key)
         ):
             takes_value = not equals
         else:
@@ -165,7 +167,9 @@ def _without_credentials(value: str) -> str:
         elif field.startswith("//"):
             if index and parts[index - 2].lower() in ("http", "https"):  # a webhook's path is a key
                 host, *path = field[2:].split("/")
-                field = "/".join([host, *(one if _is_setting(one) else _HIDDEN for one in path)])
+                field = "/".join(
+                    [host, *(segment if _is_setting(segment) else _HIDDEN for segment in path)]
+                )
         elif not (_is_setting(field) or _PATH.fullmatch(field)):
             field = _HIDDEN
         if field and not (field == _HIDDEN and fields[-1:] == [_HIDDEN]):

@@ -97,7 +97,9 @@ class HostValuesReader:
             for one in optimizers
         ):
             return None
-        states = [state for one in optimizers for state in one.inner.state.values() if state]
+        states = [
+            state for optimizer in optimizers for state in optimizer.inner.state.values() if state
+        ]
         tensors: dict[Any, list[Any]] = {}
         plain = []
         for table in (*tables, *states):

@@ -51,7 +51,7 @@ def describe(
     return {
         "format": FORMAT,
         "number": number,
-        "command": [os.path.basename(one) for one in arguments[:1]],
+        "command": [os.path.basename(word) for word in arguments[:1]],
         "salt": salt,
         "arguments": command_line.digests(command_line.parse(arguments[1:]), salt),
         "optimizer": settings,
@@ -74,7 +74,7 @@ def differences(saved: RunFacts, here: RunFacts, arguments: Sequence[str]) -> co
     if not found:
         found += _changed(saved["groups"], here["groups"])
     if saved["command"][:1] != here["command"]:
-        was, now = ("".join(one["command"][:1]) for one in (saved, here))
+        was, now = ("".join(run["command"][:1]) for run in (saved, here))
         found.append(f"the script was {was}, here {now}")
     if "arguments" in saved:
         changes = command_line.compare(
@@ -88,7 +88,7 @@ def differences(saved: RunFacts, here: RunFacts, arguments: Sequence[str]) -> co
 
 def _changes_since_format_1(saved: Sequence[str], words: Sequence[str]) -> command_line.Changes:
     kept = [one for _, one in command_line.kept_words(words)]
-    shortened = [one if len(one) <= _WORD_LENGTH_MAX else _digest(one) for one in kept]
+    shortened = [word if len(word) <= _WORD_LENGTH_MAX else _digest(word) for word in kept]
     if rest := shortened[_WORDS_MAX:]:
         shortened[_WORDS_MAX:] = [_digest(" ".join(rest))]
     before = command_line.digests(command_line.parse(saved), "")

@@ -69,9 +69,9 @@ class StateStamp:
     """
 
     def __init__(self, groups: Sequence[TensorGroup], *, samples: bool = True) -> None:
-        self.layout = [(_addresses(one.tensors), one.tables) for one in groups]
-        self._versions = [_versions(one) for one in groups]
-        self._samples = [each for one in groups if samples for each in _samples(one)]
+        self.layout = [(_addresses(group.tensors), group.tables) for group in groups]
+        self._versions = [_versions(group) for group in groups]
+        self._samples = [each for group in groups if samples for each in _samples(group)]
         self.before_optimizer = ""
 
     def why_replaced(self, groups: Sequence[TensorGroup], ignored: Iterable[Role] = ()) -> str:
@@ -93,7 +93,9 @@ class StateStamp:
 
     def why_other_values(self, groups: Sequence[TensorGroup]) -> str:
         """Compare the samples with the live tensors. It waits for their device."""
-        now = {one.address: _bytes(one.values) for group in groups for one in _samples(group)}
+        now = {
+            sample.address: _bytes(sample.values) for group in groups for sample in _samples(group)
+        }
         for sample in self._samples:
             values = _bytes(sample.values)
             if now.get(sample.address, values) != values:
@@ -105,9 +107,9 @@ class StateStamp:
     ) -> str:
         """Compare the samples with a finished copy. It reads them on the current stream."""
         starts = {
-            (one.tensor.data_ptr(), min(one.size, _SAMPLE_BYTES)): one.at
-            for one in layout.tensors
-            if one.tensor.is_contiguous()
+            (tensor.tensor.data_ptr(), min(tensor.size, _SAMPLE_BYTES)): tensor.at
+            for tensor in layout.tensors
+            if tensor.tensor.is_contiguous()
         }
         for sample in self._samples:
             if sample.role not in ignored:
@@ -144,18 +146,18 @@ def _plain(tensors: Sequence[Any]) -> Sequence[Any]:
     if not any(hasattr(kind, "__tensor_flatten__") for kind in set(map(type, tensors))):
         return tensors
     found: list[Any] = []
-    for one in tensors:
-        if hasattr(one, "_local_tensor"):
-            found += _plain([one._local_tensor])
-        elif hasattr(one, "__tensor_flatten__"):
-            found += _plain([getattr(one, key) for key in one.__tensor_flatten__()[0]])
+    for tensor in tensors:
+        if hasattr(tensor, "_local_tensor"):
+            found += _plain([tensor._local_tensor])
+        elif hasattr(tensor, "__tensor_flatten__"):
+            found += _plain([getattr(tensor, key) for key in tensor.__tensor_flatten__()[0]])
         else:
-            found.append(one)
+            found.append(tensor)
     return found
 
 
 def _addresses(tensors: Sequence[Any]) -> list[int]:
-    return [one.data_ptr() for one in _plain(tensors)]
+    return [tensor.data_ptr() for tensor in _plain(tensors)]
 
 
 def _versions(group: TensorGroup) -> list[int]:
@@ -163,24 +165,24 @@ def _versions(group: TensorGroup) -> list[int]:
     if group.role not in _SAMPLED_MAX:
         return []
     try:
-        return [one._version for one in group.tensors]
+        return [tensor._version for tensor in group.tensors]
     except RuntimeError:  # tensors of `torch.inference_mode` have no counter
-        return [0 if one.is_inference() else one._version for one in group.tensors]
+        return [0 if tensor.is_inference() else tensor._version for tensor in group.tensors]
 
 
 def _samples(group: TensorGroup) -> Iterator[_Sample]:
     """Yield samples of evenly spaced tensors, from the last: the first is often an embedding."""
     if not (count := _SAMPLED_MAX.get(group.role)) or not group.tensors:
         return
-    for one in _plain(group.tensors[:: -len(group.tensors) // count]):
-        address = one.data_ptr()
-        size = min(one.nbytes, _SAMPLE_BYTES)
-        if not (address and size and one.is_contiguous()):
+    for tensor in _plain(group.tensors[:: -len(group.tensors) // count]):
+        address = tensor.data_ptr()
+        size = min(tensor.nbytes, _SAMPLE_BYTES)
+        if not (address and size and tensor.is_contiguous()):
             continue
-        if not one.is_cpu:
-            head = one.detach().as_strided((size // one.element_size(),), (1,))
+        if not tensor.is_cpu:
+            head = tensor.detach().as_strided((size // tensor.element_size(),), (1,))
             yield _Sample(group.role, address, head.clone())
-        elif one.dim():  # counts of steps change on the host before the device has come to them
+        elif tensor.dim():  # counts of steps change on the host before the device has come to them
             yield _Sample(group.role, address, ctypes.string_at(address, size))
 
 

@@ -207,9 +207,9 @@ class TrainingState:
         if why:
             return why
         for kind, objects in self.others.items():
-            for one in objects.values():
-                if not hasattr(one, "state_dict"):
-                    return f"`{kind}` has a {type(one).__name__}, which has no state_dict"
+            for holder in objects.values():
+                if not hasattr(holder, "state_dict"):
+                    return f"`{kind}` has a {type(holder).__name__}, which has no state_dict"
         try:
             self.list_tensors()
         except SnapshotError as error:
@@ -286,7 +286,9 @@ class TrainingState:
 
     def _list_roles(self) -> None:
         """Sort the listed tensors for `tensor_groups`, and note where the modules hold them."""
-        trained = {id(one): one for each in self.optimizers.values() for one in each.trained()}
+        trained = {
+            id(tensor): tensor for each in self.optimizers.values() for tensor in each.trained()
+        }
         buffers = {(("model", name), full) for _, _, full, name in self._buffers}
         others: dict[str, dict[int, Any]] = {"model": {}, "extra": {}}
         for key, table in self._tensors.items():
@@ -321,7 +323,9 @@ class TrainingState:
         for optimizer in self.optimizers.values():
             states = list(getattr(optimizer.inner, "state", {}).values())
             # Reading `optimizer.state[parameter]` is enough to add an empty one.
-            tables = [(id(one), len(one)) for one in states if isinstance(one, dict) and one]
+            tables = [
+                (id(state), len(state)) for state in states if isinstance(state, dict) and state
+            ]
             groups.append(TensorGroup("moments", tensors_in(states), tables))
         shared = [name for name, is_shared in list(self._shares_tensors.items()) if is_shared]
         states = [self.others["extra"][name].state_dict() for name in shared]

@@ -709,7 +709,7 @@ class GpuXidRule(Rule):
         if before is not None and before != key:
             replaced.append(vote_key(*before, ""))
         case.renew_at = now + RENEW_SECONDS
-        may_be_old = all(one.reading.note == _MAY_BE_OLD for one in asking or [line])
+        may_be_old = all(entry.reading.note == _MAY_BE_OLD for entry in asking or [line])
         self.suspicions.suspect(
             fault,
             subject,
