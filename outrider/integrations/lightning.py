@@ -10,10 +10,11 @@ import torch
 from lightning.fabric.utilities.data import _set_sampler_epoch
 from lightning.fabric.utilities.distributed import DistributedSamplerWrapper
 from lightning.pytorch import Callback, LightningModule, Trainer
+from lightning.pytorch.utilities.model_helpers import is_overridden
 from lightning.pytorch.utilities.seed import isolate_rng
 
 import outrider
-from outrider.integrations.hooks import call_after
+from outrider.integrations.hooks import call_after, call_before
 from outrider.integrations.lightning_callbacks import CallbackStates
 from outrider.rank_environment import number_of
 from outrider.sdk.log import info, warn_once
@@ -51,6 +52,8 @@ class OutriderCallback(Callback):  # type: ignore[misc]
         loop = trainer.fit_loop
         if self._loop is not loop:
             call_after(loop, "_load_combined_loader_states", lambda _: self._before_iterators(loop))
+            call_after(trainer._logger_connector, "on_batch_end", lambda _: self._end_step())
+            call_before(loop, "on_run_end", self._before_train_end)
         self._loop = loop
         self._run = None
         self._early = []
@@ -105,10 +108,21 @@ class OutriderCallback(Callback):  # type: ignore[misc]
         batch: Any,
         batch_idx: int,
     ) -> None:
-        """End the step."""
+        """End the step, unless the module's hook of this name follows: it may change weights."""
         loss = outputs.get("loss") if isinstance(outputs, dict) else outputs
         self._run.report(loss=loss)
-        self._step.__exit__(None, None, None)
+        if not is_overridden("on_train_batch_end", pl_module, LightningModule):
+            self._end_step()
+
+    def _end_step(self) -> None:
+        if (step := self._step) is not None:
+            self._step = None
+            step.__exit__(None, None, None)
+
+    def on_validation_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
+        """Report an evaluation before another callback swaps in an average for it."""
+        if self._run is not None:
+            self._run.phase("eval")
 
     def on_validation_batch_start(
         self,
@@ -129,8 +143,8 @@ class OutriderCallback(Callback):  # type: ignore[misc]
         if self._run is not None:
             self._run.handle_exception(exception)
 
-    def on_train_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
-        """Save the last step, before Lightning moves the model off its device."""
+    def _before_train_end(self) -> None:
+        """Save the last step before a callback swaps in an average, or the model is moved."""
         self._run.save_last_step()
 
     def on_fit_end(self, trainer: Trainer, pl_module: LightningModule) -> None:

@@ -26,6 +26,7 @@ from outrider.sdk.restore.resuming import Resumer
 from outrider.sdk.save.archiver import Archiver
 from outrider.sdk.save.copier import Copier
 from outrider.sdk.save.device_steps import DeviceSteps
+from outrider.sdk.save.early_copies import EarlyCopies
 from outrider.sdk.save.periodic import PeriodicSnapshots
 from outrider.sdk.save.recorder import Recorder
 from outrider.sdk.save.snapshotter import RankContext, Snapshotter
@@ -141,6 +142,8 @@ class Run:
             notify=self._notify_snapshot,
         )
         self._periodic = PeriodicSnapshots(context)
+        self._early_copies = EarlyCopies(context)
+        self._steps_begun = 0
         self._sigterm = SigtermListener()
         self._in_step = False
         self._interrupt = DeferredInterrupt(
@@ -212,7 +215,6 @@ class Run:
             lambda: (tensor for one in optimizers for tensor in one.trained()), self._device
         )
         self._work = OwnWork(self._device)
-        self._has_begun = False
         self._has_stepped = False
         # One of the two has the loss, also in a pipeline.
         is_outer = identity.slot in (0, identity.world - 1)
@@ -398,7 +400,8 @@ class Run:
     def phase(self, name: cells.Phase) -> None:
         """Report that another phase begins, or progress within the same one.
 
-        Stalls are detected in the phase `train` only. A step enters `train` by itself.
+        Stalls are detected in the phase `train` only. A step enters `train` by itself. When `eval`
+        follows it, the last step is copied, so the script may then swap in other weights.
 
         Args:
             name: one of `init compile train data checkpoint eval idle end`.
@@ -411,8 +414,19 @@ class Run:
         now = time.monotonic_ns()
         if name == "train" and not self._progress.training:
             self._enter_train(now)
-        else:
-            self._progress.set_phase(name, now)
+            return
+        begins_evaluation = name == "eval" and self._progress.training and not self._in_step
+        self._progress.set_phase(name, now)
+        if begins_evaluation:
+            self._copy_early()
+
+    def _copy_early(self) -> None:
+        if self._recorder is None or self.not_saved or self._closed or os.getpid() != self._pid:
+            return
+        try:
+            self._early_copies.copy(self._step_copier)
+        except Exception as error:  # monitoring must not stop the training
+            warn_once("early copy", f"error in copying, training goes on: {error!r}")
 
     def restore(self, *, after: int = -1, up_to: int = sys.maxsize) -> int | None:
         """Load the newest sound state, before the first step. All ranks call it.
@@ -682,10 +696,10 @@ class Run:
 
     def _begin_step(self) -> None:
         try:
-            if not self._has_begun:
-                self._has_begun = True
-                if self._resumer is not None:
-                    self._resumer.retire_later(self._progress.finished)
+            if not self._steps_begun and self._resumer is not None:
+                self._resumer.retire_later(self._progress.finished)
+            if self._steps_begun.bit_count() == 1:  # after 1, 2, 4, 8, .. steps
+                self._look_for_changes()
             self.loop.step_begins()
             if self._publishes:
                 self._publish_state()
@@ -701,6 +715,18 @@ class Run:
                 self._before_optimizer()
         except Exception as error:  # monitoring must not stop the training
             warn_once("begin", f"error in monitoring of steps, training goes on: {error!r}")
+        self._steps_begun += 1
+
+    def _look_for_changes(self) -> None:
+        """Find out whether the script has changed the state since the last step's end."""
+        progress = self._progress
+        stamp = progress.boundary.stamp
+        if stamp is None or not progress.training or progress.boundary.step != progress.finished:
+            return
+        groups = self._state.tensor_groups()
+        why = stamp.why_replaced(groups) or stamp.why_written(groups)
+        if why or (not self._runs_behind and stamp.why_other_values(groups)):
+            self.copier.changes_between_steps = True
 
     def _end_step(self) -> None:
         progress = self._progress
@@ -786,6 +812,8 @@ class Run:
                 warn_once("probe", f"probe failed, snapshots are saved without it: {error!r}")
         if due and not self.not_saved and not self._progress.ending:
             self._publishes = self._periodic.save(step, common=common)
+        if self.copier.changes_between_steps:
+            self._copy_early()
         if self._step_copier is not None and not self.not_saved:
             self._step_copier.step_ended(step)
         if self.copier.requested:
@@ -965,6 +993,9 @@ class Run:
         """Return the facts about this rank that its shards contain."""
         import torch
 
+        run = self._run_facts
+        if self.copier.changes_between_steps:
+            run = {**run, "changes_between_steps": True}
         return {
             "job": self.place.job,
             "slot": self.place.slot,
@@ -978,7 +1009,7 @@ class Run:
             "held": self._held,
             "seeds": self._random.seeds,
             "series": self._holders.found.series,
-            "run": self._run_facts,
+            "run": run,
             "takes_any_rng": self.plan.leaves_random_open,
         }
 

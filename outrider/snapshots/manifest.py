@@ -55,6 +55,8 @@ class RunFacts(TypedDict):
         arguments: their digests with `salt` (`outrider.sdk.state.command_line`); since format 2.
         optimizer: the optimizers' kinds and default settings, by name.
         groups: settings of their parameter groups; empty if the script had loaded a checkpoint.
+        changes_between_steps: the script was seen to change the state outside a step; since
+            format 2.
     """
 
     format: NotRequired[int]
@@ -64,6 +66,7 @@ class RunFacts(TypedDict):
     arguments: NotRequired[list[str]]
     optimizer: dict[str, str]
     groups: dict[str, str]
+    changes_between_steps: NotRequired[bool]
 
 
 class RankFacts(TypedDict):

@@ -313,3 +313,58 @@ def test_transformers_continues_from_the_agents_copy(start, tmp_path, monkeypatc
     finally:
         agent.stop()
     assert (rest, found[0]) == (steps[3:], weights)
+
+
+def with_hooks_that_change_weights(folder, between_steps):
+    import lightning
+    import torch
+    from lightning.pytorch.callbacks import EMAWeightAveraging
+    from torchdata.stateful_dataloader import StatefulDataLoader
+
+    from outrider.integrations.lightning import OutriderCallback
+    from outrider.sdk import attaching
+
+    layers, data = network()
+
+    class Module(lightning.LightningModule):
+        def training_step(self, batch):
+            return self.layers(batch).square().mean()
+
+        def on_train_batch_end(self, *_):
+            for parameter in self.parameters():
+                parameter.data.mul_(0.9)
+            weights[:] = [parameter.tolist() for parameter in self.parameters()]
+
+        def validation_step(self, batch):
+            if self.global_step == 5:
+                attaching.runs[-1].save_last_step()  # while the average is swapped in
+            between_steps(self.global_step)
+
+        def configure_optimizers(self):
+            return torch.optim.Adam(self.parameters())
+
+    weights = []
+    module = Module()
+    module.layers = layers
+    lightning.Trainer(
+        max_epochs=2,
+        default_root_dir=folder,
+        logger=False,
+        enable_checkpointing=False,
+        enable_progress_bar=False,
+        enable_model_summary=False,
+        num_sanity_val_steps=0,
+        callbacks=[EMAWeightAveraging(), OutriderCallback()],
+    ).fit(module, StatefulDataLoader(data, 2), torch.utils.data.DataLoader(data[:1]))
+    return weights
+
+
+def test_lightning_resumes_exactly_although_hooks_change_and_swap_weights(start, tmp_path, caplog):
+    from outrider.snapshots.restore import newest_step
+
+    weights, _ = start(with_hooks_that_change_weights, "whole")
+    assert newest_step(tmp_path / "whole/snapshots", "j") == 9
+    start(with_hooks_that_change_weights, "job", 5)
+    assert newest_step(tmp_path / "job/snapshots", "j") == 4
+    assert start(with_hooks_that_change_weights, "job")[0] == weights
+    assert "what the script changes" not in caplog.text

@@ -77,6 +77,7 @@ def test_a_weak_password_is_known_by_its_place(form):
         ("--max-tokens 9", "--max-tokens 10", "--max-tokens"),
         ("--betas 0.9 0.99", "--betas 0.9 0.95", "--betas"),
         ("--arch resnet50", "--arch resnet101", "--arch"),
+        ("--model mixtral8x7b", "--model mixtral8x22b", "--model"),
         ("--model meta-llama/Llama-3.1-8B", "--model meta-llama/Llama-3.1-70B", "--model"),
         ("--data /data/a8f3k2j9", "--data /data/b7e2j1h8", "--data"),
         ("--config q7x9z2k4.yaml", "--config w8y1v3m5.yaml", "--config"),
@@ -113,3 +114,10 @@ def test_a_long_command_line_has_a_bounded_record_and_is_compared_to_its_end():
 def test_a_later_format_is_refused():
     with pytest.raises(LaterReleaseError, match="has format 3"):
         changes(facts("") | {"format": 3}, "")
+
+
+@pytest.mark.parametrize("query", ["sig=q7x9z2k4&se={}", "X-Amz-Date={}&X-Amz-Signature=q7x9z2k4"])
+def test_a_url_that_was_signed_again_is_the_same_run(query):
+    old, new = (f"--data https://store.example/set?{query.format(day)}" for day in (1228, 1229))
+    assert changes(facts(old), new) == ("", ["--data"])
+    assert changes(facts(old), new.replace("/set", "/other")).settings

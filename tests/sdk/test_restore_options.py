@@ -241,3 +241,19 @@ def test_files_follow_the_umask_and_hold_no_argument(tmp_path, umask):
     _, found, lines = attempt(tmp_path, training(0), arguments=["--x", "ROTATED1x"], **options)
     assert found[0][0] == 9 and said(lines, "another value in --x")
     assert not said(lines, "MADEUP") and not said(lines, "ROTATED")
+
+
+def test_a_value_in_extra_that_stops_being_plain_costs_only_itself(tmp_path):
+    def train(record):
+        extra = {"best": None, "count": 0}
+        model = torch.nn.Linear(1, 1)
+        optimizer = torch.optim.SGD(model.parameters())
+        with outrider.attach(model=model, optimizer=optimizer, extra=extra) as run:
+            run.restore()
+            record(extra["count"])
+            with run.step():
+                optimizer.step()
+                extra.update(best=tmp_path, count=7)
+
+    assert said(attempt(tmp_path, train)[2], "`extra['best']`", "is not saved")
+    assert attempt(tmp_path, train)[:2] == (0, [7])

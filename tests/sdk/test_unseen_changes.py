@@ -134,3 +134,41 @@ def test_a_run_that_ends_saves_an_average_that_followed_its_last_step(job, tmp_p
     again = Job(tmp_path)
     with again.run:
         assert (again.run.finished, again.average.weight.tolist()) == (1, [2, 2])
+
+
+@pytest.mark.parametrize("change", CHANGES)
+def test_a_step_is_saved_whatever_an_evaluation_swaps_in(job, change):
+    trained = job.weight.detach().clone()
+    job.run.phase("eval")
+    CHANGES[change](job)
+    step, tree = job.copy()
+    assert step == 1 and tree["model"]["main"]["1.weight"].equal(trained)
+
+
+@pytest.mark.parametrize("change", ["data =", "data.add_", "load_state_dict", "untrained"])
+def test_a_script_that_always_changes_its_state_between_steps_is_saved_and_told(
+    job, tmp_path, change, sdk_log
+):
+    for _ in range(3):
+        CHANGES[change](job)
+        job.step()
+    trained = job.weight.detach().clone()
+    CHANGES[change](job)
+    job.run.close()
+    again = Job(tmp_path)
+    with again.run:
+        assert again.run.finished == 4 and again.weight.equal(trained)
+        again.step()
+    assert any("exact only if what the script changes" in line for line in sdk_log())
+
+
+def test_weights_that_were_swapped_for_an_evaluation_only_are_no_doubt(job, tmp_path, sdk_log):
+    for _ in range(3):
+        job.run.phase("eval")
+        job.model.load_state_dict(job.model.state_dict())
+        job.step()
+    job.run.close()
+    again = Job(tmp_path)
+    with again.run:
+        again.step()
+    assert not any("what the script changes" in line for line in sdk_log())

@@ -91,6 +91,8 @@ class Copier:
         requested: cause of a copy that the training thread shall make at the end of its next step
             by calling `make_requested`; empty: none.
         not_saved: why this job's state is not saved; empty: it is.
+        changes_between_steps: the script was seen to change the state outside a step, and not for
+            an evaluation. A resume skips that change once.
         same_area: while it is held, the area is not replaced. A label describes one area only.
     """
 
@@ -126,6 +128,7 @@ class Copier:
         self.requested = ""
         self._request_done = threading.Event()
         self.not_saved = ""
+        self.changes_between_steps = False
 
     @property
     def area(self) -> CopyArea | None:
@@ -426,8 +429,12 @@ class Copier:
         if self._progress.page.motion != motion:
             return False
         if why:
-            raise StateChangedError(boundary.step, why)
+            raise self._refusal(boundary.step, why)
         return True
+
+    def _refusal(self, step: int, why: str) -> StateChangedError:
+        self.changes_between_steps |= self._progress.training
+        return StateChangedError(step, why)
 
     def _check_values(
         self,
@@ -441,7 +448,7 @@ class Copier:
             with copy, self._device.reading():
                 why = stamp.before_optimizer or stamp.why_other_copy(layout, copy, ignored)
             if why:
-                raise StateChangedError(boundary.step, why)
+                raise self._refusal(boundary.step, why)
 
     def _copy_left_behind(
         self, cause: str, left: LeftBehind, *, outliving: bool = False

@@ -235,7 +235,12 @@ class Snapshotter:
                 cause, seconds=_COPY_SECONDS, queue_seconds=copier.patience_seconds()
             )
         except StateChangingError:
-            label = copier.request_copy(cause, seconds=_COPY_SECONDS)
+            seconds = _COPY_SECONDS
+            progress = self._context.progress
+            if cause == "sigterm" and progress.in_flight is not None:  # no later step will end
+                step_seconds = max(progress.durations() or [0]) / 1e9
+                seconds += min(step_seconds, self._limits.publish_seconds)
+            label = copier.request_copy(cause, seconds=seconds)
             if label is None:
                 raise
             return label

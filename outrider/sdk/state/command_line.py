@@ -26,10 +26,13 @@ _CREDENTIAL: Final = re.compile(
 )
 _OPTION: Final = re.compile(r"--[a-z][a-z\d_.-]*|-[A-Za-z]")
 _USER_IN_URL: Final = re.compile(r"(?<=://)(?:[^\s/:]*:\S*|[^\s/]*)@")
+#: A signed URL has a date beside its signature, and both change.
+_SIGNED_QUERY: Final = re.compile(r"""(?i)\?(?:[^\s?"']*[&-])?sig(?:nature)?=[^\s"']*""")
 _SEPARATORS: Final = re.compile(r"""([\s,;&?=:"'{}()\[\]]+)""")
 #: A word, perhaps with a short number (`resnet50`, `DeepSeek`, `8x7B`), or a number.
 _WORD: Final = re.compile(
-    r".{0,4}|(?:[a-z]{1,20}|[A-Z]{1,4}[a-z]{0,15}|(?:[A-Z][a-z]{2,15}){2,4})(?:\d{1,4}[a-zA-Z]?)?"
+    r".{0,4}|(?:[a-z]{1,20}|[A-Z]{1,4}[a-z]{0,15}|(?:[A-Z][a-z]{2,15}){2,4})"
+    r"(?:(?:\d{1,3}x)?\d{1,4}[a-zA-Z]?)?"
     r"|\d{1,19}(?:[eE]\d*|[a-zA-Z]{1,3})?"
 )
 _WORD_BREAKS: Final = re.compile(r"[-_./+]")
@@ -157,7 +160,7 @@ def _argument(label: str, name: str, value: str) -> Argument:
 
 def _without_credentials(value: str) -> str:
     """Hide the fields of a value (a list, JSON, a URL) that may be credentials."""
-    parts = _SEPARATORS.split(_USER_IN_URL.sub("", value))
+    parts = _SEPARATORS.split(_SIGNED_QUERY.sub("", _USER_IN_URL.sub("", value)))
     fields: list[str] = []
     for index in range(0, len(parts), 2):
         field = parts[index]

@@ -22,15 +22,23 @@ class PlainValues:
         self._left_out = left_out
 
     def state_dict(self) -> StateDict:
-        """Return the items, also those that were added after `attach`."""
-        items = _items(self._container)
-        return {"items": {key: one for key, one in items.items() if key not in self._left_out}}
+        """Return the items that can be saved now, also those that were added after `attach`."""
+        items = {}
+        for key, value in _items(self._container).items():
+            if key in self._left_out:
+                continue
+            if why := _why_not_plain(value):
+                _refuse(f"`extra[{key!r}]`", why)
+            else:
+                items[key] = value
+        return {"items": items}
 
     def load_state_dict(self, saved: StateDict) -> None:
         """Set the saved items. A key that the script has and the snapshot lacks is left alone."""
         container = self._container
         items = {key: one for key, one in saved["items"].items() if key not in self._left_out}
-        if isinstance(container, list) and not self._left_out:
+        has_gaps = self._left_out or list(items) != list(range(len(items)))
+        if isinstance(container, list) and not has_gaps:
             _restored(container, list(items.values()))
             return
         present = _items(container)
@@ -74,6 +82,8 @@ def _items(container: Any) -> dict[Any, Any]:
 
 
 def _why_not_plain(value: Any) -> str:
+    if value is None or type(value) in (bool, int, float, str):  # it is asked in every step
+        return ""
     try:
         lay_out({"value": value})
     except (SnapshotError, TypeError, RecursionError) as error:

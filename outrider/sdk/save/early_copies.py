@@ -1,0 +1,57 @@
+"""Copy a step on the training thread, before the script changes its tensors.
+
+A step whose tensors were changed cannot be copied any more (`outrider.sdk.state.stamp`). Such a
+change is to be expected when an evaluation begins, which may swap in an average, and after each
+step of a script that was seen to change its state between two steps.
+"""
+
+import time
+from typing import Final
+
+from outrider.protocol.area import EACH_STEP
+from outrider.sdk.log import info
+from outrider.sdk.save.snapshotter import RankContext
+from outrider.sdk.save.step_copier import WAIT_SHARE, StepCopier
+from outrider.snapshots.errors import SnapshotError
+
+#: What the copies may take beyond their share of the training's time.
+_FIRST_SECONDS: Final = 2.0
+#: For a copy that another thread is making.
+_QUEUE_SECONDS: Final = 10.0
+
+
+class EarlyCopies:
+    """Copies for which the training waits; none begins once they have used their share of time."""
+
+    def __init__(self, context: RankContext) -> None:
+        self._context = context
+        self._began = time.monotonic()
+        self._spent_seconds = 0.0
+
+    def copy(self, step_copier: StepCopier | None) -> None:
+        """Copy the last step if this rank would have to save it. Between two steps.
+
+        Args:
+            step_copier: makes this rank's copies after each step, if it needs those.
+        """
+        context = self._context
+        copier = context.copier
+        step = context.progress.boundary.step
+        if step <= context.progress.restored_on_disk or copier.newest(step) is not None:
+            return
+        if step_copier is not None:
+            is_needed = step % step_copier.every == 0  # ranks must have copies of the same steps
+        else:
+            is_needed = context.identity.slot in context.holders.writers()
+        now = time.monotonic()
+        allowed_seconds = _FIRST_SECONDS + WAIT_SHARE * (now - self._began)
+        if not is_needed or self._spent_seconds > allowed_seconds:
+            return
+        try:
+            copier.drop()  # or this copy would need memory of its own
+            cause = "early" if step_copier is None else EACH_STEP
+            copier.copy(cause, seconds=0, queue_seconds=_QUEUE_SECONDS)
+        except (SnapshotError, RuntimeError) as error:  # RuntimeError: of an attached object
+            info(f"step {step} was not copied in advance: {error}")
+        finally:
+            self._spent_seconds += time.monotonic() - now
