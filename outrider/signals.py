@@ -738,6 +738,12 @@ class RankGpusPayload(Payload):
     uuids: tuple[tuple[int, Annotated[str, msgspec.Meta(max_length=80)]], ...] = ()
 
 
+class SuspensionPayload(Payload):
+    """`ran_s`: how long the job has run so far, without the time in which it was suspended."""
+
+    ran_s: Number | None = None
+
+
 class JobPayload(Payload):
     """Members and limits of a job; keys that are absent stay as they were.
 
@@ -866,7 +872,7 @@ PAYLOADS: Final[dict[str, type[Payload]]] = {
     "rank_error": RankErrorPayload,
     "process_exit": ProcessExitPayload,
     "snapshot": SnapshotPayload,
-    "suspension": Payload,
+    "suspension": SuspensionPayload,
     "maintenance": Payload,
     "witness": WitnessPayload,
     "metrics_store": Payload,

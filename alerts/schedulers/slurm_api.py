@@ -74,6 +74,7 @@ _KEYS: Final = {
     "Priority": "priority",
     "Requeue": "requeue",
     "SuspendTime": "suspend_time",
+    "SecsPreSuspend": "pre_sus_time",
     "ExcNodeList": "excluded_nodes",
     "NTasksPerN:B:S:C": "tasks_per_node",
 }
@@ -102,6 +103,7 @@ class SlurmJob:
         excluded: nodes on which it must not run.
         reason: why it waits in the queue.
         suspend_wall: when it was last suspended or resumed, seconds since 1970; 0: never.
+        seconds_before_suspend: how long it had run until then.
     """
 
     job_id: int
@@ -120,6 +122,7 @@ class SlurmJob:
     excluded: tuple[str, ...] = ()
     reason: str = ""
     suspend_wall: float = 0.0
+    seconds_before_suspend: int = 0
 
     @property
     def reference(self) -> str:
@@ -389,6 +392,7 @@ def parse_job(record: JsonObject) -> SlurmJob:
         excluded=_node_list(record.get("excluded_nodes")),
         reason=str(record.get("state_reason") or record.get("reason") or ""),
         suspend_wall=_wall_time(record.get("suspend_time")),
+        seconds_before_suspend=_number(record.get("pre_sus_time")),
     )
 
 

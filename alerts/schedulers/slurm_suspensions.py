@@ -86,9 +86,13 @@ def suspension_signal(
     data: SignalData = {"launch": question.launch} if question.launch else {}
     if job.states & SUSPENDED:
         value = "suspended"
+        if "SUSPENDED" in job.states:  # Slurm's clock of the job goes on after a signal
+            data["ran_s"] = job.seconds_before_suspend
     elif job.suspend_wall:
         value = "resumed"
-        data["observed_s"] = now - max(0.0, wall - job.suspend_wall)
+        seconds = max(0.0, wall - job.suspend_wall)
+        data["observed_s"] = now - seconds
+        data["ran_s"] = job.seconds_before_suspend + seconds
     else:
         return None
     return Signal(t=now, kind="suspension", job=question.job, value=value, source=source, data=data)

@@ -21,9 +21,9 @@ from outrider.incidents import CopyRequest
 JOB = Job(job="j1", launch="17", slots=(("n1", 0),))
 
 
-def slurm_job(state: str, suspend_wall: float = 0.0) -> SlurmJob:
+def slurm_job(state: str, suspend_wall: float = 0.0, ran_seconds: int = 0) -> SlurmJob:
     record = {"job_id": 17, "job_state": state, "nodes": "n1", "suspend_time": int(suspend_wall)}
-    return parse_job(record)
+    return parse_job({**record, "pre_sus_time": ran_seconds})
 
 
 class ReadOnlySlurm:
@@ -75,6 +75,20 @@ def test_a_suspension_that_ended_before_the_question_does_not_count_as_a_hang() 
     assert cluster.changes() == []
 
 
+@pytest.mark.parametrize("suspended_seconds", [2, 15, 70])
+@pytest.mark.parametrize("hangs", [False, True])
+def test_a_hang_is_found_in_time_slices_shorter_than_its_limit(hangs, suspended_seconds) -> None:
+    cluster = training()
+    for turn in range(14):
+        ran_seconds = 10 + 13 * turn
+        cluster.stepping = False
+        job = slurm_job("SUSPENDED", cluster.now, ran_seconds)
+        run_beside_slurm(cluster, job, suspended_seconds)
+        cluster.stepping = not hangs
+        run_beside_slurm(cluster, slurm_job("RUNNING", cluster.now, ran_seconds), 13)
+    assert ("job.hang" in cluster.confirmed()) == hangs
+
+
 def test_a_hang_is_withdrawn_when_slurm_answers_late() -> None:
     cluster = training()
     cluster.run(35.0)
@@ -110,7 +124,7 @@ async def test_slurm_is_asked_once_for_each_question(leader) -> None:
     await reporter.once()
     assert api.asked == [17, 18]
     assert [(one.job, one.value, one.data) for one in sent] == [
-        ("j1", "suspended", {"launch": "17"})
+        ("j1", "suspended", {"launch": "17", "ran_s": 0})
     ]
 
 

@@ -30,6 +30,7 @@ from outrider.signals import (
     Signal,
     StacksPayload,
     Subject,
+    SuspensionPayload,
 )
 
 #: A hung job is judged again after this time: records and readings come late.
@@ -45,6 +46,8 @@ ASK_AHEAD_SECONDS = 12.0
 ASK_AGAIN_SECONDS = (5.0, 25.0, 60.0, 120.0, 300.0)
 #: A job counts as suspended for this long after its scheduler has said so; then it is asked again.
 SUSPENSION_SECONDS = 30.0
+#: A scheduler counts whole seconds, and its answers take a while: less is no news.
+SCHEDULER_CLOCK_SECONDS = 2.0
 #: With more ranks than this, answers are judged together after `TOGETHER_SECONDS`, not one by one.
 AT_ONCE_RANKS, TOGETHER_SECONDS = 64, 1.0
 
@@ -63,6 +66,18 @@ class _Requests:
     in_step: int = 0
     in_stall: int = 0
     next_t: float = 0.0
+
+
+@dataclass(frozen=True, slots=True)
+class _Suspension:
+    """What a scheduler's last answer has shown of a stall; valid while the job has this `moved_t`.
+
+    Attributes:
+        moved_at_ran_seconds: the job had run at most this long when it last made progress.
+    """
+
+    moved_t: float
+    moved_at_ran_seconds: float
 
 
 class HangRule(Rule):
@@ -92,6 +107,7 @@ class HangRule(Rule):
         self._odd: dict[str, tuple[Subject, str]] = {}
         self._positions: dict[str, RankPositions] = {}
         self._requests: dict[str, _Requests] = {}
+        self._suspensions: dict[str, _Suspension] = {}
         #: Job -> time-outs of its collectives, each with the time when it was observed.
         self._timeouts: dict[str, list[tuple[float, Evidence]]] = {}
         #: Job -> rank -> state of its process, a key of `STUCK_STATES`.
@@ -167,19 +183,31 @@ class HangRule(Rule):
         if state is not None and state.has_no_ranks and state.name in self.suspected:
             self._release(state, now, "all of its ranks have ended")
 
-    def _suspension(self, signal: Signal, payload: Payload, now: float) -> None:
-        """Count a job's time without progress from the end of its suspension by the scheduler."""
+    def _suspension(self, signal: Signal, payload: SuspensionPayload, now: float) -> None:
+        """Count only the time in which a job's scheduler let it run as time without progress."""
         state = self.cluster.job_of(signal, payload, now)
         if state is None:
             return
         is_suspended = signal.value == "suspended"
-        until = now + SUSPENSION_SECONDS if is_suspended else observed_t(signal, payload, now)
-        if until <= state.moved_t:
+        last = self._suspensions.get(state.name)
+        if last is not None and last.moved_t == state.moved_t and payload.ran_s is not None:
+            stalled_seconds = max(0.0, payload.ran_s - last.moved_at_ran_seconds)
+        elif is_suspended:
+            stalled_seconds = 0.0
+        elif (resumed_t := observed_t(signal, payload, now)) > state.moved_t:
+            stalled_seconds = now - resumed_t
+        else:
             return
-        state.moved_t = until
-        state.recalled_hang = False
-        if state.name in self.suspected:
-            self._release(state, now, "its scheduler has suspended it")
+        moved_t = now + SUSPENSION_SECONDS if is_suspended else now - stalled_seconds
+        if abs(moved_t - state.moved_t) < SCHEDULER_CLOCK_SECONDS:
+            moved_t = state.moved_t
+        if payload.ran_s is not None:
+            self._suspensions[state.name] = _Suspension(moved_t, payload.ran_s - stalled_seconds)
+        if moved_t > state.moved_t:
+            state.recalled_hang = False
+            if state.name in self.suspected:
+                self._release(state, now, "its scheduler has suspended it")
+        state.moved_t = moved_t
         self._wake(state)
 
     def new_attempt(self, state: JobState, now: float) -> None:
@@ -190,6 +218,7 @@ class HangRule(Rule):
             self._odd,
             self._positions,
             self._requests,
+            self._suspensions,
             self._timeouts,
             self._stuck,
         ):
@@ -388,6 +417,8 @@ class HangRule(Rule):
         for when in (soft_t, hard_t):
             if when > now:
                 self._judge_at(state, when)
+        if state.moved_t > now:  # suspended: progress after its resume brings the deadlines forward
+            self._judge_at(state, now + 1.0)
         if self.thresholds.is_ongoing:
             self._ask_ranks(
                 state, max(soft_t - ASK_AHEAD_SECONDS, (state.moved_t + soft_t) / 2), now
