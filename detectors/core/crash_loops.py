@@ -44,10 +44,11 @@ class FailureCount:
     """How often a job has failed without progress. The ledger stores the first three fields.
 
     Attributes:
-        committed: step of its newest snapshot.
+        committed: step of its newest snapshot; after a failure, of the newest before that.
         attempt: the last one that was counted.
         failed_step, furthest_step: of the last counted failure, and the highest of them.
         steps: of the newest attempt that has made any.
+        committed_since_failure: the highest since then. It is lower if the job was set back.
     """
 
     committed: int = -1
@@ -56,6 +57,17 @@ class FailureCount:
     failed_step: int | None = None
     furthest_step: int | None = None
     steps: AttemptSteps | None = None
+    committed_since_failure: int = -1
+
+    def note_snapshot(self, step: int) -> bool:
+        """Note a committed snapshot; return whether it ends a series of failures."""
+        self.committed_since_failure = max(self.committed_since_failure, step)
+        if step <= self.committed:
+            return False
+        had_failures = self.failures > 0
+        self.committed = step
+        self.failures = 0
+        return had_failures
 
     def note_step(self, attempt: int, step: int, now: float) -> None:
         """Note the newest step of an attempt, as a witness sees it."""
@@ -80,6 +92,9 @@ class FailureCount:
             has_progressed = self._has_progressed(steps)
             self.failed_step = step = steps.step
             self.furthest_step = step if has_progressed else max(step, self.furthest_step or 0)
+        if self.committed_since_failure >= 0:
+            self.committed = self.committed_since_failure
+            self.committed_since_failure = -1
         self.attempt = attempt
         self.failures = 1 if has_progressed else self.failures + 1
 

@@ -833,13 +833,7 @@ class Recovery:
         is_known = job in self.failures or job in self.cluster.jobs
         if not is_known and len(self.failures) >= JOBS_MAX:
             return False
-        count = self.failures.setdefault(job, FailureCount())
-        if step <= count.committed:
-            return False
-        had_failures = count.failures > 0
-        count.committed = step
-        count.failures = 0
-        return had_failures
+        return self.failures.setdefault(job, FailureCount()).note_snapshot(step)
 
     def note_steps(self, steps: Mapping[str, tuple[int, int]], now: float) -> None:
         """Note the attempt and the newest step of running jobs, as a witness sees them."""

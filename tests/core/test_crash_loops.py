@@ -2,6 +2,7 @@
 
 import pytest
 
+from detectors.core.crash_loops import FailureCount
 from drills.harness.core_cluster import Cluster, small_fleet
 from outrider.config.policy import Policy
 
@@ -50,3 +51,19 @@ def test_a_job_that_gets_nowhere_is_a_crash_loop(attempts) -> None:
 def test_a_job_that_reports_no_steps_is_judged_by_its_time(monkeypatch, limit, rules) -> None:
     monkeypatch.setattr("detectors.core.crash_loops.RUNNING_SECONDS", limit)
     assert resume_rules([(0, 30.0)] * 6, steps=False) == rules
+
+
+@pytest.mark.parametrize(
+    ("snapshots", "failures"),
+    [
+        pytest.param([[2000], [1010], [1020], [1030], [1040]], 1, id="set back, then on"),
+        pytest.param([[2000]] + [[1010, 1013]] * 4, 5, id="set back, then the same steps"),
+    ],
+)
+def test_snapshots_after_a_rollback_count_by_the_attempt_before(snapshots, failures) -> None:
+    count = FailureCount()
+    for attempt, steps in enumerate(snapshots, 1):
+        for step in steps:
+            count.note_snapshot(step)
+        count.add_failure(attempt, 0.0)
+    assert count.failures == failures
