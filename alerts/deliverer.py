@@ -465,15 +465,29 @@ class Deliverer:
             else:
                 await self._mark_dead(row, reason, "no_target")
             return
+        behind = await self._targets_behind(row)
         for copy in await self.ledger.fan_out(row.id, names):
             # The row was due: its copies start now, not behind rows that arrived since.
             ready = copy.target and copy.state == "pending" and copy.id not in self._in_flight
             if (
                 ready
+                and copy.target not in behind
                 and len(self._tasks) <= PARALLEL
                 and self._has_capacity(copy, time.monotonic())
             ):
                 self._start(copy)
+
+    async def _targets_behind(self, row: OutboxRow) -> set[str]:
+        """Return the targets that have yet to take an action which precedes this row."""
+        earlier = await self.ledger.list_rows(incident=row.incident) if row.after else []
+        now = time.monotonic()
+        return {
+            other.target
+            for other in earlier
+            if other.decision_id in row.after
+            and other.state not in ("done", "dead")
+            and other.deadline > now
+        }
 
     async def _mark_accepted(self, row: OutboxRow, detail: ResultDetail, audit: Audit = ()) -> None:
         """Mark a row as done, or as sent if its effect is still awaited."""

@@ -425,13 +425,18 @@ _COLUMNS: Final = (
     " next_try, deadline, deadline_seconds, error, detail, told"
 )
 
-# A row waits for those in its `after` that are open and within their deadline.
+# A row waits for those in its `after` that are open and within their deadline. Once a
+# scheduler has carried out such an action, only the rows of the same target still wait for it.
 _DUE: Final = f"""
 SELECT {_COLUMNS} FROM outbox AS row
 WHERE state IN ('pending', 'failed') AND next_try <= :now AND NOT EXISTS (
   SELECT 1 FROM outbox AS before WHERE before.incident = row.incident
   AND before.decision_id IN (SELECT value FROM json_each(row.after))
-  AND before.state NOT IN ('done', 'dead') AND before.deadline > :now)
+  AND before.state NOT IN ('done', 'dead') AND before.deadline > :now
+  AND (before.target = row.target OR NOT EXISTS (
+    SELECT 1 FROM outbox AS other WHERE other.incident = row.incident
+    AND other.decision_id = before.decision_id AND other.state = 'done'
+    AND json_extract(other.detail, '$.result') IN ('done', 'already'))))
 ORDER BY {URGENCY}, seq LIMIT :limit"""  # noqa: S608 - no outside text in it
 
 

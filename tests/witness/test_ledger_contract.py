@@ -437,6 +437,18 @@ async def test_an_effect_ends_an_action_before_its_receiver_does(
     assert [result.detail for result in await ledger.results()] == [ResultDetail(step=7)]
 
 
+@pytest.mark.parametrize(("result", "due"), [("done", ["b.slurm"]), (None, [])])
+async def test_a_silent_receiver_holds_back_only_its_own_rows_once_a_scheduler_has_acted(
+    pair: tuple[Ledger, Ledger], result: str | None, due: list[str]
+) -> None:
+    ledger, deliverer = pair
+    await commit_rows(ledger, a_row("a"), a_row("b", after=("a",)))
+    for row in "ab":
+        await deliverer.fan_out(row, ["slurm", "hook"])
+    await deliverer.mark_done("a.slurm", ResultDetail(result=result))
+    assert [row.id for row in await deliverer.due(time.monotonic())] == ["a.hook", *due]
+
+
 async def test_only_nodes_with_new_orders_are_woken(pair: tuple[Ledger, Ledger]) -> None:
     first, second = pair
     place, _ = await second.new_orders(0)
