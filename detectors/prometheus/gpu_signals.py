@@ -16,7 +16,7 @@ from detectors.prometheus.measures import (
 )
 from detectors.prometheus.screens import PRESENCE
 from detectors.prometheus.tracks import GAP_SECONDS, Reading, Track, last_before
-from outrider.parsers.dcgm import XIDS_IN_WINDOW, GpuLabels
+from outrider.parsers.dcgm import GpuLabels
 from outrider.signals import STORE, Signal, SignalData
 
 SOURCE: Final = STORE
@@ -79,6 +79,8 @@ class GpuSignals:
         #: Those of them that have not changed since, by the channel of their gauge.
         self._undated: dict[Channel, int] = {}
         self._last_xids: dict[Channel, _LastSample] = {}
+        #: Times in the present piece at which a series of Xids begins with 0: no event did that.
+        self._zero_begins: set[float] = set()
         self._presence = GpuPresence(expected)
 
     @property
@@ -99,6 +101,15 @@ class GpuSignals:
         """
         gpus = list(self.gpus.values())
         scrapes = sorted({t for gpu in gpus for one in gpu.tracks for t, _ in one.points})
+        first_points = [
+            track.points[0]
+            for gpu in gpus
+            for track in gpu.tracks
+            if track.channel.form is Form.XID
+            and track.points
+            and track.channel not in self._last_xids
+        ]
+        self._zero_begins = {t for t, value in first_points if value == 0}
         for gpu in gpus:
             times = max(gpu.gauge_times(), key=len, default=scrapes)
             # A GPU that falls off the bus has no gauges in the scrape of its Xid.
@@ -173,16 +184,22 @@ class GpuSignals:
                 continue
             if is_gauge or value > before:
                 code = int(value if is_gauge else track.channel.part)
-                if track.text.startswith(XIDS_IN_WINDOW):
+                if track.is_recent:
                     is_new = True
                 elif last is None:
-                    is_new = _is_after(gpu.first_complete_scrapes, t)
+                    is_new = self._begins_with_event(gpu, t, code)
                 else:
                     is_new = value != last.value or last_before(boots, t) > last.t
                 data: SignalData = {} if is_new else {"may_be_old": True}
                 yield Reading(
                     self._signal(gpu.labels, t, "xid", data, code), track.quote(value, before)
                 )
+
+    def _begins_with_event(self, gpu: Gpu, t: float, code: int) -> bool:
+        """Return whether a series begins because of an Xid, and not because it is collected now."""
+        was_shown = any(self._undated.get(track.channel) == code for track in gpu.tracks)
+        is_collected_now = t in self._zero_begins
+        return _is_after(gpu.first_complete_scrapes, t) and not (was_shown or is_collected_now)
 
     def _flag(self, gpu: Gpu, track: Track) -> Iterator[Reading]:
         kind, name, _ = GPU_COUNTERS[track.channel.measure]

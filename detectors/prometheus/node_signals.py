@@ -21,9 +21,9 @@ from detectors.prometheus.measures import (
     RATE_SHARE,
     counter_name,
 )
-from detectors.prometheus.tracks import Reading, Track, last_before, series_text
+from detectors.prometheus.tracks import GAP_SECONDS, Reading, Track, last_before, series_text
 from outrider.fleet import Node
-from outrider.parsers.dcgm import GpuLabels, gpu_labels
+from outrider.parsers.dcgm import XIDS_IN_WINDOW, GpuLabels, gpu_labels
 from outrider.signals import Signal, SignalData
 
 #: Boots that are remembered.
@@ -135,7 +135,7 @@ class NodeSignals:
             self.samples += len(merged)
 
     def _add_track(self, channel: Channel, labels: dict[str, str]) -> None:
-        track = self._tracks[channel] = Track(channel, series_text(labels))
+        track = self._tracks[channel] = Track(channel, series_text(labels), _is_recent(labels))
         if channel.form in OF_GPUS:
             exporter, name = channel.device
             expected = self.site.gpus if self.site else 0
@@ -292,3 +292,9 @@ def _mount_state(
     if measure == "storage_ok":
         return value == 0, "does not answer", {"operation": "probe", "ok": False, "error": "hang"}
     return None
+
+
+def _is_recent(labels: dict[str, str]) -> bool:
+    window_ms = labels.get("window_size_in_ms", "")
+    is_long = window_ms.isdecimal() and float(window_ms) > 1000 * GAP_SECONDS
+    return labels.get("__name__") == XIDS_IN_WINDOW and not is_long

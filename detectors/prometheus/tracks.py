@@ -50,6 +50,7 @@ class Track:
 
     Attributes:
         text: its series, for evidence.
+        is_recent: it counts the events of the last minutes only, so it never shows an old one.
         points: the new samples of the present piece.
         read_t: time of the newest sample so far.
         value, t: the last value that was taken in, and its time.
@@ -58,6 +59,7 @@ class Track:
 
     channel: Channel
     text: str
+    is_recent: bool = False
     points: list[Point] = field(default_factory=list)
     read_t: float = -math.inf
     value: float | None = None

@@ -8,7 +8,7 @@ it is a state of the exporter, not an event.
 from dataclasses import dataclass
 from typing import Final
 
-#: Counts the Xids of the last minutes only, so it never shows an old one.
+#: Counts the Xids within the time of its label `window_size_in_ms`, by default five minutes.
 XIDS_IN_WINDOW: Final = "DCGM_EXP_XID_ERRORS_COUNT"
 #: dcgm-exporter's name -> measure.
 _DCGM: Final[dict[str, str]] = {

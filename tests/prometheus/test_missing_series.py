@@ -144,6 +144,23 @@ def test_an_xid_is_a_second_source(xid_t: int) -> None:
     assert Site().watch(store).takes_out()
 
 
+COUNT = {"name": "DCGM_EXP_XID_ERRORS_COUNT", "value": 1, "xid": "79"}
+OLD_XID = gpu(0, name=XID, value=79)
+
+
+@pytest.mark.parametrize(
+    ("added", "acts"),
+    [
+        ([gpu(at, (1500, END), name=XID, value=79 * (at == 1)) for at in range(4)], False),
+        ([OLD_XID, gpu(0, (1500, END), **COUNT, window_size_in_ms="86400000")], False),
+        ([OLD_XID, gpu(0, (1500, 1800), **COUNT, window_size_in_ms="300000")], True),
+    ],
+)
+def test_an_old_xid_in_a_metric_that_begins_to_be_stored_only_pages(added, acts) -> None:
+    site = Site().watch([*gpus(0, 1, 2, 3), *added])
+    assert site.faults() and bool(site.takes_out()) == acts
+
+
 def test_a_new_xid_in_a_partial_answer_acts() -> None:
     store = [*gpus(0, 1, 2, 3), gpu(0, (1500, END), name=XID, value=79)]
     assert Site().watch(store, lambda now: gpus(3) if now > 600 else []).takes_out()
