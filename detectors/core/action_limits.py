@@ -153,7 +153,8 @@ class Guard:
                 back: drained nodes still work, so they cannot be why the job has failed.
             commanded: an operator asked for it. Brakes and limits are for automatic actions.
         """
-        if self.paused and action != "snapshot":  # it changes nothing, and cannot be made up for
+        # A fault's snapshot changes nothing, and cannot be made up for.
+        if self.paused and (commanded or action != "snapshot"):
             return "paused: an operator stopped all actions"
         mode = self.mode(fault, jobs, nodes)
         if mode == "observe":
