@@ -70,4 +70,5 @@ def test_command_to_copy_has_a_line_break_as_an_escape(tmp_path: Path) -> None:
         f"node_filesystem_size_bytes{labels} 1e12\n"
         for t, free in ((0, 5e11), (30, 0))
     )
-    assert "df -h $'/a\\nb\\'$(id)'\n" in run(tmp_path, page).stdout
+    # After `\'`, a shell without `$'..'` would run what follows.
+    assert "df -h $'/a\\nb\\x27$(id)'\n" in run(tmp_path, page).stdout
