@@ -2,7 +2,7 @@
 
     python bench/sdk_step.py [STEPS]
 
-Each case is a real step of about 5 ms, so that caches are as cold as training leaves them, with a
+Each case is a real step of 5 ms or more, so that caches are as cold as training leaves them, with a
 folder for snapshots. Timed are the begin and end of the step, and the SDK's part of the fetch; not
 the wait for a copy, which has a budget of its own. Prints medians in microseconds, and the machine.
 Exit status 1 if a median is above the documented limit of 200.
@@ -28,6 +28,7 @@ CASES = {
     "model and optimizer": {},
     "the same with seed=1": {"seed": 1},
     "with a scheduler and a shuffling StatefulDataLoader": {"data": True},
+    "with 1,000 more parameter tensors": {"tensors": 1000},
 }
 
 
@@ -46,10 +47,13 @@ def main() -> int:
     return 0 if max(medians) <= LIMIT_US else 1
 
 
-def _median_us(folder: Path, steps: int, *, data: bool = False, seed: int | None = None) -> float:
+def _median_us(
+    folder: Path, steps: int, *, data: bool = False, seed: int | None = None, tensors: int = 0
+) -> float:
     model = torch.nn.Sequential(
         torch.nn.Linear(256, 512), torch.nn.ReLU(), torch.nn.Linear(512, 256)
     )
+    model.extend(torch.nn.PReLU(init=1.0) for _ in range(tensors))
     optimizer = torch.optim.AdamW(model.parameters())
     scheduler = torch.optim.lr_scheduler.StepLR(optimizer, 100) if data else None
     loader = StatefulDataLoader(range(steps), shuffle=True)
@@ -63,7 +67,7 @@ def _median_us(folder: Path, steps: int, *, data: bool = False, seed: int | None
     )
     run.restore()
     clock = time.perf_counter_ns
-    batch = torch.randn(512, 256)
+    batch = torch.randn(8 if tensors else 512, 256)
     times = []
     for _ in loader:
         start = clock()
