@@ -10,7 +10,7 @@ from typing import Final
 
 from outrider.protocol.area import EACH_STEP
 from outrider.sdk.log import info
-from outrider.sdk.save.snapshotter import RankContext
+from outrider.sdk.save.snapshotter import EARLY, RankContext
 from outrider.sdk.save.step_copier import WAIT_SHARE, StepCopier
 from outrider.snapshots.errors import SnapshotError
 
@@ -49,7 +49,7 @@ class EarlyCopies:
             return
         try:
             copier.drop()  # or this copy would need memory of its own
-            cause = "early" if step_copier is None else EACH_STEP
+            cause = EARLY if step_copier is None else EACH_STEP
             copier.copy(cause, seconds=0, queue_seconds=_QUEUE_SECONDS)
         except (SnapshotError, RuntimeError) as error:  # RuntimeError: of an attached object
             info(f"step {step} was not copied in advance: {error}")

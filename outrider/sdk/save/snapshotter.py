@@ -32,6 +32,8 @@ _COPY_SECONDS: Final = 1.0
 _NO_COMMAND: Final = -1
 #: Cause of the snapshot that a run writes when it ends.
 FINAL: Final = "final"
+#: Cause of a copy that is made before the script may change the state (`early_copies`).
+EARLY: Final = "early"
 #: Interval of the event `writing`.
 _REPORT_SECONDS: Final = 1.0
 
@@ -116,7 +118,7 @@ class Snapshotter:
             self._notify("failed", step, str(error), cause=cause, incident=incident or None)
             warn_once(f"copy {cause}", f"no copy of the state: {error}")
             return None
-        if label != known:
+        if label != known or label.cause == EARLY:  # the agent was not notified of an early copy
             seconds = round(time.monotonic() - began, 4)
             self._notify(
                 "staged", label.step, cause=cause, incident=incident or None, seconds=seconds
