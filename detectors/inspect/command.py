@@ -163,12 +163,12 @@ def _inspect(
     found = _joined(_with_one_name_each(by_kind))
     strange = (
         []
-        if any(one.height or one.fault == "job.planned_stop" for one in found) or broken
+        if any(one.severity or one.fault == "job.planned_stop" for one in found) or broken
         else _unknown_failures(groups, context)
     )
     sources_read = [source for sources in groups.values() for source in sources]
     unread = unread_finding([source.unread for source in sources_read], found)
-    notes = [one for one in found if not one.height and one.data.message]
+    notes = [one for one in found if not one.severity and one.data.message]
     is_judged = bool(broken) or len(found) > len(notes)
     found += [unread] if unread else []
     status = int(any(map(_needs_a_look, found)))
@@ -209,7 +209,7 @@ def _inspect(
 def _needs_a_look(one: Finding) -> bool:
     """Return whether a finding keeps its input from being called healthy."""
     if one.response == "watch":
-        return one.is_open_sign or is_open_gpu_error(one)
+        return one.prevents_healthy_verdict or is_open_gpu_error(one)
     return one.response != "ignore"
 
 
@@ -536,15 +536,15 @@ def settle(found: list[Finding]) -> list[Finding]:
     becomes `ignore` (shown with `--all`).
     """
     kept: list[Finding] = []
-    for one in sorted(found, key=lambda each: -each.height):
+    for one in sorted(found, key=lambda each: -each.severity):
         same = next((other for other in kept if _same_port(other, one)), None)
         if same is None:
             kept.append(one)
-        elif one.height > RESPONSES.index("watch"):
+        elif one.severity > RESPONSES.index("watch"):
             kept[kept.index(same)] = _merge(same, one, one.explanation)
     order = {id(one): place for place, one in enumerate(found)}
     kept.sort(key=lambda one: order.get(id(one), len(found)))
-    loud = [one for one in kept if one.height > RESPONSES.index("watch")]
+    loud = [one for one in kept if one.severity > RESPONSES.index("watch")]
     return [replace(one, response="ignore") if _is_beside(one, loud) else one for one in kept]
 
 
@@ -594,7 +594,7 @@ def _join_parts(found: list[Finding]) -> list[Finding]:
     """
     unplaced = [one for one in found if _fits_several_machines(one, found)]
     kept: list[Finding] = []
-    for one in sorted(found, key=lambda each: (-each.height, _precedence(each))):
+    for one in sorted(found, key=lambda each: (-each.severity, _precedence(each))):
         if one in unplaced:
             continue
         same = next(

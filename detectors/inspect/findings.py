@@ -77,7 +77,7 @@ class Finding:
     `observed` is the explanation without its guess at the cause, for where the cause is known.
     `is_vague`: the rules know only that a process ended, not for what kind of reason.
     `headline`: the first sentence of the explanation, if it says more than the class does.
-    `is_open_sign`: even at `watch`, its input cannot be called healthy.
+    `prevents_healthy_verdict`: even at `watch`, its input cannot be called healthy.
     """
 
     fault: str
@@ -96,10 +96,10 @@ class Finding:
     observed: str = ""
     is_vague: bool = False
     headline: str = ""
-    is_open_sign: bool = False
+    prevents_healthy_verdict: bool = False
 
     @property
-    def height(self) -> int:
+    def severity(self) -> int:
         """Rank of the response, from 0 (`ignore`) to 4 (`restart`)."""
         return RESPONSES.index(self.response)
 
@@ -199,7 +199,7 @@ def message_finding(
 
 def strongest_first(findings: Iterable[Finding]) -> list[Finding]:
     """Sort by response, highest first, then open before resolved; otherwise keep the order."""
-    return sorted(findings, key=lambda one: (-one.height, one.state != "open"))
+    return sorted(findings, key=lambda one: (-one.severity, one.state != "open"))
 
 
 def soften(response: Response, context: Context) -> Response:

@@ -42,7 +42,7 @@ def as_open_signs(
             known = FAULTS[one.fault]
             advice = known.advice[:1] if one.next_steps == known.first_commands else ()
             steps = (*advice, *one.next_steps)
-            judged.append(replace(one, is_open_sign=True, next_steps=steps))
+            judged.append(replace(one, prevents_healthy_verdict=True, next_steps=steps))
     return judged
 
 
@@ -75,5 +75,5 @@ def _crash(
         response="watch" if has_cause else "page" if is_many else entry.asks_for,
         repair=entry.repair or one.repair,
         decisive=False,
-        is_open_sign=True,
+        prevents_healthy_verdict=True,
     )

@@ -104,7 +104,12 @@ def _action(one: Finding) -> str:
     """Return what an operator does first."""
     is_quiet = one.response in ("ignore", "watch")
     is_undecided = one.fault.startswith("job.loss") or bool(one.headline and is_open_gpu_error(one))
-    if one.state == "open" and is_quiet and (is_undecided or one.is_open_sign) and one.next_steps:
+    if (
+        one.state == "open"
+        and is_quiet
+        and (is_undecided or one.prevents_healthy_verdict)
+        and one.next_steps
+    ):
         return one.next_steps[0]
     if one.state == "resolved" or is_quiet:
         return "Nothing. Look again if it happens more often."

@@ -69,7 +69,7 @@ def unread_finding(unread: Sequence[Unread], found: Sequence[Finding]) -> Findin
         found: the findings of the same call. A fault that needs an operator explains what the ranks
             print besides.
     """
-    loud = any(one.height >= RESPONSES.index("page") for one in found)
+    loud = any(one.severity >= RESPONSES.index("page") for one in found)
     machine = [one.machine for one in unread]
     parts = machine if loud else machine + [one.job for one in unread]
     count = sum(part.count for part in parts)

@@ -44,9 +44,9 @@ def _compare(case: Case, found: list[Finding]) -> None:
         for one in found
     ]
     if not case.culprits:
-        assert all(one.height <= 1 for one in found), answers
+        assert all(one.severity <= 1 for one in found), answers
         return
-    loud = [one for one in found if one.height > 1]
+    loud = [one for one in found if one.severity > 1]
     assert len(loud) == 1, answers
     one = loud[0]
     names = one.subject.names()

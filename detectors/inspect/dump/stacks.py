@@ -104,7 +104,7 @@ class KernelReport:
         return [
             source.moved(one)
             for one in found
-            if one.height >= 2
+            if one.severity >= 2
             and one.culprit in ("gpu", "node", "link", "nic")
             and not one.fault.startswith(("storage", "job"))
         ]
@@ -366,7 +366,7 @@ def analyze_stacks(
     ranks = [_rank_state(one, context, files.get(id(one))) for one in dump.processes]
     kernel = {section.node or "": _read_kernel(section) for section in dump.kernels}
     if hardware := [one for report in kernel.values() for one in report.hardware(context)]:
-        return [max(hardware, key=lambda one: one.height)]
+        return [max(hardware, key=lambda one: one.severity)]
     early = context.within_phase
     storage = [
         one

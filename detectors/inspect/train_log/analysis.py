@@ -140,7 +140,7 @@ def _analyze_attempt(sources: Sequence[Source], context: Context) -> list[Findin
     of_machines = [one for one in of_machines if one not in refuted]
     printed = [one for one in of_machines if _is_diagnosis(one)]
     kernel = [one for one in of_machines if one not in printed]
-    loud = [one for one in kernel if one.height >= RESPONSES.index("page")]
+    loud = [one for one in kernel if one.severity >= RESPONSES.index("page")]
     hardware = [one for one in loud if one.culprit in _PARTS]
     host = [one for one in loud if one not in hardware]
     # A program's fault that the kernel saw needs no operator by itself; where it ended the job it
@@ -178,11 +178,11 @@ def _analyze_attempt(sources: Sequence[Source], context: Context) -> list[Findin
         figures = []
     found = _loudest(_joined(_without_echo(found, figures) + figures))
     found = with_known_last_words(found, log, context)
-    if not any(one.height >= RESPONSES.index("page") for one in found):
+    if not any(one.severity >= RESPONSES.index("page") for one in found):
         found = with_fatal_signal(found, log, context) or find_silent_exit(log, context)
     if not (found or log.episodes or log.figures.has_steps()):
         found = [one for capture in captures for one in capture.findings(context)]
-    if any(one.height for one in found):
+    if any(one.severity for one in found):
         for note in log.machines.notes(is_node_known=context.node is not None):
             sources[0].note(note)
     found += [replace(one, response="ignore") for one in refuted]
@@ -201,7 +201,9 @@ def _of_earlier_run(found: Finding, episode: Episode, log: TrainingLog) -> Findi
     if not _has_later_run(episode, log):
         return found
     why = f"{found.explanation} Later in this log, a run trains without that error."
-    return replace(found, explanation=why, response="watch", state="resolved", is_open_sign=True)
+    return replace(
+        found, explanation=why, response="watch", state="resolved", prevents_healthy_verdict=True
+    )
 
 
 def _has_later_run(episode: Episode, log: TrainingLog) -> bool:
@@ -359,7 +361,7 @@ def _analyze_episode(
     if _went_on(episode):
         return _survived(episode, trouble, log, context)
     if host:
-        return _with_victims(max(host, key=lambda one: one.height), [episode], log, context)
+        return _with_victims(max(host, key=lambda one: one.severity), [episode], log, context)
     found = _analyze_failure(episode, trouble, causes, log, context)
     return _by_setup(found, episode, log, context) or (
         found and _with_reason(found, episode, context)
@@ -782,7 +784,7 @@ def _teardown_only(
 
 def _without_echo(found: list[Finding], figures: list[Finding]) -> list[Finding]:
     """Drop crashes and hangs that follow from a NaN."""
-    if any(one.fault in ("job.loss_nan", "gpu.sdc") and one.height >= 2 for one in figures):
+    if any(one.fault in ("job.loss_nan", "gpu.sdc") and one.severity >= 2 for one in figures):
         return [
             one
             for one in found
@@ -793,7 +795,7 @@ def _without_echo(found: list[Finding], figures: list[Finding]) -> list[Finding]
 
 def _loudest(found: list[Finding]) -> list[Finding]:
     """Drop healed findings next to one that needs an operator."""
-    loud = any(one.height >= RESPONSES.index("page") for one in found)
+    loud = any(one.severity >= RESPONSES.index("page") for one in found)
     return [
         one
         for one in found
@@ -813,7 +815,9 @@ def _joined(found: list[Finding]) -> list[Finding]:
         before = joined.get(key)
         if before is None:
             joined[key] = one
-        elif one.height > before.height or (one.height == before.height and one.state == "open"):
+        elif one.severity > before.severity or (
+            one.severity == before.severity and one.state == "open"
+        ):
             joined[key] = replace(one, evidence=before.evidence + one.evidence)
         else:
             joined[key] = replace(before, evidence=before.evidence + one.evidence)
@@ -853,4 +857,4 @@ def kernel_findings(log: TrainingLog, context: Context) -> list[Finding]:
         first = log.sources[0]
         why = "reads as the kernel's, but does not say who wrote it"
         first.note(f"{first.name}: line {copied[0]} {why}")
-    return [one for one in found if one.height >= 1]
+    return [one for one in found if one.severity >= 1]

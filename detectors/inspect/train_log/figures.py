@@ -191,8 +191,8 @@ class Figures:
         odd = bad.pop() if len(bad) == 1 and len(printers) > 1 else None
         found = [one for lines in files for one in lines.findings(odd, end)]
         found.sort(key=lambda one: ORDER.index(one.fault) if one.fault in ORDER else len(ORDER))
-        loud = [one for one in found if one.height >= RESPONSES.index("page")]
-        shown = [one for one in found if one.height] or found
+        loud = [one for one in found if one.severity >= RESPONSES.index("page")]
+        shown = [one for one in found if one.severity] or found
         return (loud or [one for one in shown if one.state == "open"] or shown)[:1]
 
 

@@ -126,7 +126,7 @@ def as_usual(found: Finding, levels: Levels, last: float) -> Finding | None:
 
 def in_hindsight(found: Finding, end: End) -> Finding:
     """Make a note of what has healed, and of a trend, where nothing is left to watch."""
-    if found.response != "watch" or found.is_open_sign or end is End.NOT_REACHED:
+    if found.response != "watch" or found.prevents_healthy_verdict or end is End.NOT_REACHED:
         return found
     is_healed = found.state == "resolved" and found.fault in ("job.loss_spike", "job.loss_stagnant")
     if end is End.REACHED and (is_healed or found.fault in ("job.loss_stagnant", "job.straggler")):
@@ -154,7 +154,11 @@ def at_the_end(found: Finding, levels: Levels, last: float) -> Finding:
         why = f"{found.explanation} {kept}"
         steps = (_KEEP_THE_BETTER,)
     return replace(
-        found, explanation=why, response="watch", is_open_sign=has_paged, next_steps=steps
+        found,
+        explanation=why,
+        response="watch",
+        prevents_healthy_verdict=has_paged,
+        next_steps=steps,
     )
 
 

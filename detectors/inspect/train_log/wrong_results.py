@@ -50,7 +50,7 @@ def find_wrong_results(log: TrainingLog, context: Context) -> list[Finding]:
     if dropped := _dropped_labels(log, context):
         return dropped
     found = log.figures.findings(log.end())
-    if found and found[0].fault == "job.loss_nan" and found[0].height:
+    if found and found[0].fault == "job.loss_nan" and found[0].severity:
         return found
     in_words = _in_words(log, context)
     if in_words and in_words[0].response == "page":
