@@ -111,6 +111,8 @@ class Context:
     overrides: CatalogueSection | None = None
     #: the site's limits for GPUs, loss and pace
     reading_limits: ReadingLimits = field(default_factory=ReadingLimits)
+    #: receives the reason why a finding or some lines were dropped or ranked lower
+    explain: Note = field(default=quiet, compare=False)
 
     @cached_property
     def messages(self) -> MessageBook:

@@ -31,6 +31,11 @@ class EvidenceLine:
     text: str
     file: str | None = None
 
+    @property
+    def place(self) -> str:
+        """Its file and line, for a reader."""
+        return f"{self.file}:{self.line}" if self.file else f"line {self.line}"
+
     def to_json(self) -> JsonObject:
         """Return the public JSON object."""
         shown: JsonObject = {"line": self.line, "text": self.text[:TEXT_MAX]}
@@ -102,6 +107,11 @@ class Finding:
     def severity(self) -> int:
         """Rank of the response, from 0 (`ignore`) to 4 (`restart`)."""
         return RESPONSES.index(self.response)
+
+    @property
+    def needs_operator(self) -> bool:
+        """Whether its response is `page` or higher."""
+        return self.response not in ("ignore", "watch")
 
     def to_json(self) -> JsonObject:
         """Return the public JSON object; empty `xids` and `data` are left out."""

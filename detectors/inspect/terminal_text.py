@@ -5,6 +5,7 @@ from typing import Final
 
 import click
 
+from detectors.inspect.answer import Answer
 from detectors.inspect.findings import Finding
 from detectors.inspect.program_xids import is_open_gpu_error
 from outrider.catalogue import FAULTS
@@ -17,6 +18,8 @@ _COLOURS: Final = {"restart": "red", "drain": "red", "page": "yellow", "watch": 
 #: Lines of evidence and next steps that are printed; the JSON output has all lines that are kept.
 _LINES_SHOWN: Final = 3
 _STEPS_SHOWN: Final = 3
+#: Files for which a doubt about the answer is printed.
+_DOUBTS_SHOWN: Final = 5
 #: Control characters of a log must not reach the terminal.
 _CONTROL: Final = dict.fromkeys([*range(9), *range(10, 32), 127])
 #: Culprits that are parts of machines.
@@ -33,13 +36,30 @@ _FIRST: Final = {
 }
 
 
+def print_answer(answer: Answer, *, show_all: bool) -> None:
+    """Print the findings to standard output, and the doubts about them to standard error."""
+    shown = answer.shown(show_all=show_all)
+    if not shown:
+        print_harmless(answer.findings)
+    if shown or (answer.file_count and answer.abstention is None):
+        print_findings(
+            shown, sources=answer.file_count, kinds=answer.kinds, is_complete=answer.is_complete
+        )
+    doubts = answer.doubts()
+    for doubt in doubts[:_DOUBTS_SHOWN]:
+        click.echo(f"outrider: note: {doubt}", err=True)
+    if len(doubts) > _DOUBTS_SHOWN:
+        more = len(doubts) - _DOUBTS_SHOWN
+        click.echo(f"outrider: note: the same holds for {more} more files", err=True)
+
+
 def print_findings(
     findings: list[Finding], *, sources: int, kinds: list[str], is_complete: bool = True
 ) -> None:
     """Print the findings, in their order, to standard output."""
     what = f"{sources} file{'s' * (sources != 1)} ({', '.join(kinds)})"
     unread = [one for one in findings if one.data.unread_lines is not None]
-    findings = [one for one in findings if one not in unread]
+    findings = [one for one in findings if one.data.unread_lines is None]
     for one in findings:
         _print_finding(one)
     for one in unread:
@@ -177,9 +197,8 @@ def _with_names(step: str, subject: Subject) -> str:
 
 def _print_evidence(one: Finding, label: str = "") -> None:
     for number, line in enumerate(one.evidence[:_LINES_SHOWN]):
-        place = f"{line.file}:{line.line}" if line.file else f"line {line.line}"
         text = line.text[:200].expandtabs(8).translate(_CONTROL)
-        _print_field("" if number else label, f"{place}  {text}", dim=True)
+        _print_field("" if number else label, f"{line.place}  {text}", dim=True)
     count = one.data.unread_lines or len(one.evidence)
     if (more := count - _LINES_SHOWN) > 0:
         _print_field("", f".. {more} more line{'s' * (more != 1)}", dim=True)

@@ -6,10 +6,10 @@ from pathlib import Path
 
 import pytest
 
-from detectors.inspect.command import PROGRESS_FILES_MIN, _progress
 from detectors.inspect.context import make_context
 from detectors.inspect.findings import Finding
 from detectors.inspect.kinds import analyzer_of
+from detectors.inspect.output.progress import PROGRESS_FILES_MIN, reading_progress
 from detectors.inspect.sources import Source
 
 
@@ -66,6 +66,6 @@ def test_many_small_files_show_progress(
     screen = Terminal()
     monkeypatch.setenv("TERM", "xterm")
     monkeypatch.setattr(sys, "stderr", screen)
-    with _progress({"train_log": [Source(file)] * count}) as progress:
+    with reading_progress([Source(file)] * count) as progress:
         progress(1)
     assert bool(screen.getvalue()) == (count >= PROGRESS_FILES_MIN)

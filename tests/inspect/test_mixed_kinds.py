@@ -5,9 +5,9 @@ from pathlib import Path
 
 import pytest
 
-from detectors.inspect.command import join
 from detectors.inspect.context import make_context
 from detectors.inspect.findings import EvidenceLine, Finding, finding
+from detectors.inspect.joining import join
 from detectors.inspect.kinds import analyzer_of
 from detectors.inspect.sources import Source
 from outrider.signals import Subject

@@ -163,7 +163,7 @@ class Fragile:
 def test_internal_error_in_one_file_does_not_stop_the_others(
     as_json: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("detectors.inspect.command.analyzer_of", Fragile)
+    monkeypatch.setattr("detectors.inspect.pipeline.analyzer_of", Fragile)
     for name, text in (
         ("a.log", f"[100.1] {XID79}\n"),
         ("b.log", "[1.0] break here\n"),
@@ -182,7 +182,7 @@ def test_internal_error_in_one_file_does_not_stop_the_others(
 def test_internal_error_in_the_only_file_gives_exit_status_2(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr("detectors.inspect.command.analyzer_of", Fragile)
+    monkeypatch.setattr("detectors.inspect.pipeline.analyzer_of", Fragile)
     done = ask("[1.0] break here\n")
     assert (done.return_value, done.stdout) == (2, "") and "standard input" in done.stderr
 

@@ -1,0 +1,92 @@
+"""The result of `inspect`, from which all its outputs and its exit status are made."""
+
+from dataclasses import dataclass, field
+
+from detectors.inspect.findings import Finding, strongest_first
+from detectors.inspect.kinds import doubt, program_report
+from detectors.inspect.program_xids import is_open_gpu_error
+from detectors.inspect.sources import Source
+from outrider.errors import InputError
+
+
+@dataclass(slots=True)
+class Batch:
+    """Files of one kind that were analyzed together.
+
+    `failures` has a message for each file that could not be analyzed.
+    """
+
+    kind: str
+    sources: list[Source]
+    findings: list[Finding] = field(default_factory=list)
+    failures: list[str] = field(default_factory=list)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Answer:
+    """What `inspect` says about its input.
+
+    Attributes:
+        batches: what was analyzed.
+        abstention: why the input can be called neither healthy nor faulty; None: it can.
+        file_count: the files that were analyzed.
+        is_complete: every file was read and analyzed to its end.
+    """
+
+    findings: list[Finding]
+    batches: list[Batch]
+    abstention: InputError | None
+    file_count: int
+    is_complete: bool
+    is_kind_guessed: bool
+
+    @property
+    def kinds(self) -> list[str]:
+        """The kinds of input."""
+        return list(dict.fromkeys(batch.kind for batch in self.batches))
+
+    @property
+    def failures(self) -> list[str]:
+        """The messages about files that could not be analyzed."""
+        return [failure for batch in self.batches for failure in batch.failures]
+
+    @property
+    def exit_status(self) -> int:
+        """0: everything was read and is healthy; 1: there is an incident; 2: it is not known."""
+        if self.failures:
+            return 2
+        if any(map(is_unhealthy, self.findings)):
+            return 1
+        return 0 if self.is_complete and self.abstention is None else 2
+
+    def shown(self, *, show_all: bool) -> list[Finding]:
+        """Return the findings to print, the most important first."""
+        return strongest_first(found for found in self.findings if show_all or found.severity)
+
+    def doubts(self) -> list[str]:
+        """Return why the answer may be wrong.
+
+        Either nothing was found in a file that may be of another kind, or a finding rests on lines
+        that any program could have written.
+        """
+        kinds_with_findings = {batch.kind for batch in self.batches if batch.findings}
+        doubts = []
+        for batch in self.batches:
+            has_findings = batch.kind in kinds_with_findings
+            if has_findings and batch.kind != "kmsg":
+                continue
+            for source in batch.sources:
+                if source.is_cut_off and not has_findings:
+                    continue  # it has a warning already
+                if batch.kind == "kmsg" and not has_findings:
+                    doubts.append(program_report(source))
+                else:
+                    doubts.append(doubt(source, batch.kind, guessed=self.is_kind_guessed))
+        return list(dict.fromkeys(filter(None, doubts)))
+
+
+def is_unhealthy(found: Finding) -> bool:
+    """Return whether a finding keeps its input from being called healthy."""
+    if found.response == "watch":
+        return found.prevents_healthy_verdict or is_open_gpu_error(found)
+    return found.needs_operator

@@ -1,0 +1,1 @@
+"""What `inspect` prints: text for an operator, and an excerpt for a bug report."""

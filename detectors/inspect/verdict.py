@@ -1,0 +1,88 @@
+"""Decide what can be said about files of one incident, also where no rule has found a fault."""
+
+from collections.abc import Sequence
+from typing import NamedTuple
+
+from detectors.inspect.answer import Batch, is_unhealthy
+from detectors.inspect.context import Context
+from detectors.inspect.findings import EvidenceLine, Finding
+from detectors.inspect.joining import join_findings
+from detectors.inspect.results import goes_on_after, is_only_a_result
+from detectors.inspect.sources import Source
+from detectors.inspect.unknown_kernel_lines import unknown_of_kernel
+from detectors.inspect.unknown_lines import failure_before, is_fatal, unknown_of_job
+from detectors.inspect.unread import last_cut_traceback, unread_finding
+from outrider.errors import InputError
+
+
+class Verdict(NamedTuple):
+    """The findings of some files, or else why they cannot be called healthy."""
+
+    findings: list[Finding]
+    abstention: InputError | None
+
+
+def judge(batches: Sequence[Batch], context: Context, *, is_kind_guessed: bool) -> Verdict:
+    """Join the findings of files of one time, and account for the lines that none explains."""
+    sources = [source for batch in batches for source in batch.sources]
+    has_failures = any(batch.failures for batch in batches)
+    is_understood = _is_understood(batches, is_kind_guessed=is_kind_guessed)
+    if is_understood and not has_failures:
+        for source in _sources_of("metrics", batches):
+            if not source.is_understood:
+                source.note_gap("has no series that Outrider knows, and was not judged")
+    findings = join_findings({batch.kind: batch.findings for batch in batches}, context)
+    is_explained = any(found.severity or found.fault == "job.planned_stop" for found in findings)
+    unknown = [] if is_explained or has_failures else _unknown_failures_of_job(batches, context)
+    if unread := unread_finding([source.unread for source in sources], findings):
+        findings.append(unread)
+    if has_failures or any(map(is_unhealthy, findings)):
+        return Verdict(findings, None)
+    for source in _sources_of("kmsg", batches):
+        unknown += [(source, line) for line in unknown_of_kernel(source, context.messages)]
+    if unknown:
+        source, line = unknown[0]
+        why = f"line {line.line} reports a failure that Outrider does not know: {line.text[:200]!r}"
+        return Verdict(findings, InputError(why, file=source.name))
+    has_only_notes = all(found.data.message and not found.severity for found in findings)
+    if is_understood or not has_only_notes or any(source.is_cut_off for source in sources):
+        return Verdict(findings, None)
+    why = "has no line that Outrider knows, so nothing can be said about it"
+    why = "does not show whether its job ran or failed" if findings else why
+    return Verdict(findings, InputError(why, file=sources[0].name))
+
+
+def _sources_of(kind: str, batches: Sequence[Batch]) -> list[Source]:
+    return [source for batch in batches if batch.kind == kind for source in batch.sources]
+
+
+def _is_understood(batches: Sequence[Batch], *, is_kind_guessed: bool) -> bool:
+    """Return whether any line has a known form. The guess of most kinds rests on such lines."""
+    doubtful = {"train_log", "metrics"} if is_kind_guessed else {"train_log", "metrics", "kmsg"}
+    return any(
+        batch.kind not in doubtful or any(source.is_understood for source in batch.sources)
+        for batch in batches
+    )
+
+
+def _unknown_failures_of_job(
+    batches: Sequence[Batch], context: Context
+) -> list[tuple[Source, EvidenceLine]]:
+    """Return failures that nothing explains. Those that end a job are added to its unread lines."""
+    failures = []
+    sources = _sources_of("train_log", batches)
+    for source in sources:
+        lines = unknown_of_job(source, context.messages)
+        lines = [line for line in lines if not is_only_a_result(line.text)]
+        if lines and not any(map(is_fatal, lines)) and goes_on_after(source, lines[-1].line):
+            lines = []
+        failures += [(source, line) for line in lines]
+        is_quoted = source.unread.job.count or source.unread.machine.count
+        unread = [line for line in sources[0].unread.job.first if line.file == source.file]
+        if (cut := last_cut_traceback(unread)) is not None:
+            source.unread.before_traceback = failure_before(
+                source, cut.line, context.messages, or_complaint=True
+            )
+        for line in () if is_quoted else filter(is_fatal, lines):
+            source.unread.job.add(line)
+    return failures
