@@ -64,7 +64,8 @@ SPARE = "gw3"
 
 
 def is_patient(file: Path) -> bool:
-    in_folder = file.parent.name in PATIENT_FOLDERS and not file.name.endswith("_real.py")
+    folders = {file.parent.name, file.parent.parent.name}
+    in_folder = not folders.isdisjoint(PATIENT_FOLDERS) and not file.name.endswith("_real.py")
     return in_folder or file.name in PATIENT_FILES
 
 

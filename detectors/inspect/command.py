@@ -12,6 +12,7 @@ from detectors.inspect.bugs import describe_bug
 from detectors.inspect.context import Context, load_context
 from detectors.inspect.history.options import HistoryOptions, history_options
 from detectors.inspect.input.opening import Inputs, open_inputs
+from detectors.inspect.input.spool import Spool
 from detectors.inspect.kinds import KINDS
 from detectors.inspect.output.progress import reading_progress, track_opening
 from detectors.inspect.pipeline import answer_for
@@ -53,12 +54,11 @@ def inspect(
 ) -> int:
     """Find incidents in logs, dumps, metrics pages, traces and Prometheus.
 
-    FILES are files, folders or - for standard input; files packed with gzip, bzip2, xz or zstd are
-    read directly. Section [catalogue] of the configuration overrides codes and messages, and
-    [detection] sets the limits for GPUs, loss and pace. The exit status is 1 if a finding needs an
-    operator or an action or is about an error in a kernel log, 0 if none is, and 2 if a file cannot
-    be read or is not understood. Lines that report something serious but cannot be read in full
-    count as a finding.
+    FILES are files, folders, tar or zip archives, or - for standard input; they may be packed with
+    gzip, bzip2, xz or zstd. Section [catalogue] of the configuration overrides codes and messages,
+    and [detection] sets the limits for GPUs, loss and step time. The exit status is 0 if everything
+    was read and is healthy, 1 if a finding needs attention, and 2 if a file was skipped or is not
+    understood. Lines that report something serious but cannot be read in full count as a finding.
 
     With --prometheus, or with saved answers of query_range as FILES, it lists the incidents of that
     time by date, with what Outrider would have done. Section [prometheus] has further settings.
@@ -68,7 +68,8 @@ def inspect(
     names = [str(file) for file in files] or ["the store"]
     try:
         context = _load_context(context_file, config, verbose=verbose)
-        inputs = open_inputs(files, kind, context, track_opening)
+        spool = click.get_current_context().with_resource(Spool())
+        inputs = open_inputs(files, kind, context, spool, track_opening)
         _print_skipped(inputs)
         if inputs.by_kind.keys() <= {"query_range"}:
             from detectors.inspect.history.trial import inspect_history
@@ -78,7 +79,7 @@ def inspect(
                 past,
                 config,
                 context,
-                is_complete=inputs.is_complete,
+                is_complete=not inputs.skipped,
                 show_all=show_all,
                 as_json=as_json,
             )

@@ -321,8 +321,11 @@ def check_readable(source: Source, kind: str | None) -> None:
     head = source.head
     if not head.strip():
         raise InputError("is empty", file=source.name)
-    if head[257:262] == b"ustar" or head[:4] == b"PK\x03\x04":
-        raise InputError("is an archive: unpack it and name the folder", file=source.name)
+    if source.is_tar or source.is_zip:
+        raise InputError(
+            "is an archive that is not opened here: name it by itself, or unpack it",
+            file=source.name,
+        )
     if head[:1] == b"\x80" and kind in (None, "dump"):
         return  # a pickle
     if is_events(head) and kind in (None, "loss_history", "train_log"):

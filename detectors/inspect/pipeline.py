@@ -25,7 +25,7 @@ def answer_for(inputs: Inputs, context: Context, progress: Progress) -> Answer:
         batches=batches,
         abstention=verdict.abstention,
         file_count=max(len(inputs.sources) - failure_count, 0),
-        is_complete=inputs.is_complete and not failure_count and not is_cut_off,
+        is_complete=not (inputs.skipped or failure_count or is_cut_off),
         is_kind_guessed=inputs.is_kind_guessed,
     )
 

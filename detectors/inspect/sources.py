@@ -15,6 +15,7 @@ from pathlib import Path
 from threading import Thread
 from typing import Any, BinaryIO, Final, cast
 
+from detectors.inspect.input.spool import Extent
 from detectors.inspect.unread import Unread
 from outrider.errors import InputError
 from outrider.parsers.prefixes import last_message
@@ -168,6 +169,10 @@ def _ignore(_count: int) -> None:
     pass
 
 
+def _size_bytes(path: Path | None) -> int:
+    return path.stat().st_size if path and path.is_file() else 0
+
+
 class Source:
     """One input.
 
@@ -175,6 +180,8 @@ class Source:
         path: the file; None: standard input.
         file: the name that evidence lines give; None if this is the only input.
         head_bytes, tail_bytes: how much of the beginning and of the end is kept.
+        content: the bytes, if `path` is only a name, as that of a file in an archive is.
+        first_line: the number of the first line, if this is a part of a file.
 
     `note` is called with remarks for the operator.
     """
@@ -186,12 +193,17 @@ class Source:
         file: str | None = None,
         head_bytes: int = HEAD_BYTES,
         tail_bytes: int = TAIL_BYTES,
+        content: Extent | None = None,
+        first_line: int = 1,
     ) -> None:
         self.path = path
+        self.first_line = first_line
+        self._content = content
         self.name = str(path) if path else "standard input"
         self.file = file
         with _InputErrors(self.name):
-            self.size = path.stat().st_size if path and path.is_file() else 0
+            self._again = content is not None or (path is not None and path.is_file())
+            self.size = content.size_bytes if content else _size_bytes(path)
         self._progress: Progress = _ignore
         self.note: Note = quiet
         #: Called with each block that is read, and the number of its first line.
@@ -204,7 +216,6 @@ class Source:
         self._tail_bytes = tail_bytes
         self._tail = b""
         self._last_line = 0
-        self._again = path is not None and path.is_file()
         self._stream: BinaryIO | None = None
         stream = self._open()
         with _InputErrors(self.name, stream):
@@ -237,13 +248,16 @@ class Source:
     def _open(self) -> BinaryIO:
         """Open the stream at its start."""
         try:
-            raw: io.RawIOBase = _Counted(
-                self.path.open("rb", buffering=0) if self.path else sys.stdin.buffer, self
-            )
+            raw: io.RawIOBase = _Counted(self._open_raw(), self)
         except OSError as error:
             raise InputError(f"cannot be read: {error.strerror}", file=self.name) from None
         with _InputErrors(self.name, raw):
             return unpack(raw)
+
+    def _open_raw(self) -> io.RawIOBase | BinaryIO:
+        if self._content is not None:
+            return self._content.open()
+        return self.path.open("rb", buffering=0) if self.path else sys.stdin.buffer
 
     def _reopen(self) -> tuple[BinaryIO, bytes]:
         """Return the stream and what was already read of it.
@@ -275,6 +289,16 @@ class Source:
         return self._again
 
     @property
+    def is_tar(self) -> bool:
+        """Whether it is a tar archive."""
+        return self._raw_head[257:263] in (b"ustar\0", b"ustar ") and b"\0" in self._raw_head[:257]
+
+    @property
+    def is_zip(self) -> bool:
+        """Whether it is a zip archive, as PyTorch's checkpoints and NumPy's arrays are too."""
+        return self._raw_head[:4] == b"PK\x03\x04"
+
+    @property
     def head_text(self) -> str:
         """The beginning as text, without terminal colours and without what is around the lines."""
         return visible(self._head).decode("utf-8", "replace")
@@ -299,7 +323,7 @@ class Source:
 
     def numbered_blocks(self) -> Iterator[tuple[int, bytes]]:
         """Yield each block with the number of its first line; keep the end for `last_lines`."""
-        number = 1
+        number = self.first_line
         last: deque[bytes] = deque(maxlen=2)  # the very last may be short
         for block in self.blocks():
             if self.on_block is not None:
@@ -315,6 +339,14 @@ class Source:
         lines = self._tail.decode("utf-8", "replace").split("\n")
         for back, line in enumerate(reversed(lines)):
             yield self._last_line - back, last_message(line)
+
+    def raw_chunks(self) -> Iterator[bytes]:
+        """Yield the unpacked bytes as they are."""
+        stream, first = self._reopen()
+        with _InputErrors(self.name), stream:
+            while chunk := first or stream.read(CHUNK_BYTES):
+                first = b""
+                yield chunk
 
     def _raw_blocks(self) -> Iterator[bytes]:
         stream, first = self._reopen()

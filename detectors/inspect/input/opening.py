@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from detectors.inspect.context import Context
+from detectors.inspect.input.spool import Extent, Spool
 from detectors.inspect.kinds import KINDS, check_readable, kind_by_messages, kind_of
 from detectors.inspect.sources import HEAD_BYTES, TAIL_BYTES, Source
 from outrider.errors import InputError
@@ -24,11 +25,13 @@ class InputFile(NamedTuple):
 
     Attributes:
         path: None is standard input.
-        is_named: the user has named it; otherwise it was found in a folder.
+        is_named: the user has named it; otherwise it was found in a folder or an archive.
+        content: the bytes of a file in an archive.
     """
 
     path: Path | None
     is_named: bool
+    content: Extent | None = None
 
 
 @dataclass(slots=True)
@@ -44,7 +47,6 @@ class Inputs:
     is_kind_guessed: bool
     by_kind: dict[str, list[Source]] = field(default_factory=dict)
     skipped: list[InputError] = field(default_factory=list)
-    is_complete: bool = True
 
     @property
     def sources(self) -> list[Source]:
@@ -56,31 +58,46 @@ def open_inputs(
     paths: Sequence[Path],
     kind: str | None,
     context: Context,
+    spool: Spool,
     track: Callable[[list[InputFile]], Iterable[InputFile]] = iter,
 ) -> Inputs:
-    """Open files and the files in folders.
+    """Open files, and the files in folders and archives.
 
     Args:
         kind: the kind of all files; None: each file's kind is guessed.
+        spool: receives the files of archives.
         track: iterates over the files, and may show the progress.
 
     Raises:
         InputError: there are too many files, or none of them can be analyzed.
     """
     inputs = Inputs(is_kind_guessed=kind is None)
-    files = _find_files(paths)
     empty: list[InputError] = []
-    for file in track(files):
-        source = None
-        try:
-            source = _open(file, len(files))
-            if file.is_named or source.head or source.early_damage:
-                inputs.by_kind.setdefault(_kind(source, kind, context), []).append(source)
-            else:  # a rank that had nothing to say
-                empty.append(InputError("is empty", file=source.name))
-        except InputError as error:
-            inputs.skipped.append(error)
-            inputs.is_complete &= not (file.is_named or source is None or source.early_damage)
+
+    def add_all(files: list[InputFile], file_count: int) -> list[Source]:
+        """Add the files that are no archives, and return those that are."""
+        if file_count > FILES_MAX:
+            why = f"{file_count} files are more than {FILES_MAX}: name the folder of one incident"
+            raise InputError(why)
+        archives = []
+        for file in track(files):
+            try:
+                source = _open(file, file_count)
+                if _is_archive(file, source):
+                    archives.append(source)
+                elif file.is_named or source.head or source.early_damage:
+                    inputs.by_kind.setdefault(_kind(source, kind, context), []).append(source)
+                else:  # a rank that had nothing to say
+                    empty.append(InputError("is empty", file=source.name))
+            except InputError as error:
+                inputs.skipped.append(error)
+        return archives
+
+    files = _find_files(paths)
+    if archives := add_all(files, len(files)):
+        members = _unpack(archives, spool, inputs.skipped)
+        add_all(members, len(files) + len(members))
+        empty.append(InputError("has no files", file=archives[0].name))
     if files and not inputs.by_kind:
         raise (inputs.skipped + empty)[0]
     return inputs
@@ -93,7 +110,29 @@ def _open(file: InputFile, file_count: int) -> Source:
         file=str(file.path or "-") if file_count > 1 else None,
         head_bytes=HEAD_BYTES if file_count < MANY_FILES else SHORT_HEAD_BYTES,
         tail_bytes=max(TAIL_BYTES // file_count, SHORT_TAIL_BYTES),
+        content=file.content,
     )
+
+
+def _is_archive(file: InputFile, source: Source) -> bool:
+    """Return whether to open a file as an archive: not one inside another, nor a checkpoint."""
+    is_meant_as_zip = file.is_named or source.name.lower().endswith(".zip")
+    return file.content is None and (source.is_tar or (source.is_zip and is_meant_as_zip))
+
+
+def _unpack(archives: list[Source], spool: Spool, errors: list[InputError]) -> list[InputFile]:
+    """Return the files in archives, each named as if its archive were a folder."""
+    from detectors.inspect.input.archives import ArchiveReader  # slow to import
+
+    reader = ArchiveReader(spool)
+    files = []
+    for archive in archives:
+        try:
+            for name, content in reader.members(archive):
+                files.append(InputFile(Path(archive.name, name), is_named=False, content=content))
+        except InputError as error:
+            errors.append(error)
+    return sorted(files, key=lambda file: file.path or Path())
 
 
 def _kind(source: Source, named_kind: str | None, context: Context) -> str:
@@ -131,10 +170,6 @@ def _find_files(paths: Sequence[Path]) -> list[InputFile]:
             raise InputError("an address is not a file: read a store with --prometheus URL")
         else:
             files.append(InputFile(path, is_named=True))
-    if len(files) > FILES_MAX:
-        raise InputError(
-            f"{len(files)} files are more than {FILES_MAX}: name the folder of one incident"
-        )
     return files
 
 

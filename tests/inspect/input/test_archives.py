@@ -1,0 +1,92 @@
+"""The stage `read`: tar and zip archives, their limits, and files that are skipped."""
+
+import io
+import json
+import tarfile
+import zipfile
+from pathlib import Path
+
+import pytest
+from click.testing import CliRunner, Result
+
+from detectors.inspect.command import inspect
+from detectors.inspect.input import archives
+
+HEALTHY = b"".join(b"step %d loss %.2f\n" % (step, 3 - step / 10) for step in range(1, 9))
+FAILED = HEALTHY + b"[rank1]: torch.OutOfMemoryError: CUDA out of memory.\n"
+LOGS = {"run/rank0.log": HEALTHY, "run/rank1.log": FAILED}
+
+
+def pack(path: Path, files: dict[str, bytes]) -> Path:
+    if path.suffix == ".zip":
+        with zipfile.ZipFile(path, "w", zipfile.ZIP_DEFLATED) as packed:
+            for name, content in files.items():
+                packed.writestr(name, content)
+        return path
+    with tarfile.open(path, "w" if path.suffix == ".tar" else f"w:{path.suffix[1:]}") as tar:
+        for name, content in files.items():
+            entry = tarfile.TarInfo(name)
+            entry.size = len(content)
+            tar.addfile(entry, io.BytesIO(content))
+    return path
+
+
+def run(*arguments: Path | str, stdin: bytes | None = None) -> Result:
+    words = ["--json", *map(str, arguments)]
+    return CliRunner().invoke(inspect, words, input=stdin, standalone_mode=False)
+
+
+@pytest.mark.parametrize("name", ["a.tar", "a.tar.gz", "a.tar.xz", "a.tar.bz2", "a.zip"])
+@pytest.mark.parametrize("given_as", ["file", "folder", "stdin"])
+def test_evidence_names_the_file_in_the_archive(tmp_path: Path, name: str, given_as: str) -> None:
+    archive = pack(tmp_path / name, LOGS)
+    argument = {"file": archive, "folder": tmp_path, "stdin": "-"}[given_as]
+    result = run(argument, stdin=archive.read_bytes())
+    found = json.loads(result.stdout)
+    assert (result.return_value, found["fault"]) == (1, "job.oom")
+    assert found["evidence"][0]["file"].endswith("/run/rank1.log")
+    assert found["evidence"][0]["line"] == 9
+
+
+def test_names_in_an_archive_never_reach_the_file_system(tmp_path: Path) -> None:
+    (tmp_path / "inner").mkdir()
+    archive = pack(tmp_path / "inner/a.tar", {"../rank1.log": FAILED, "._rank1.log": b"\0\5"})
+    result = run(archive)
+    assert json.loads(result.stdout)["evidence"][0]["file"] == f"{archive}/rank1.log"
+    assert result.stderr == "" and not (tmp_path / "rank1.log").exists()
+
+
+@pytest.mark.parametrize("size_bytes", [1024, 1100, 1600])
+def test_archive_that_is_cut_off_is_not_healthy(tmp_path: Path, size_bytes: int) -> None:
+    archive = pack(tmp_path / "a.tar", LOGS)
+    archive.write_bytes(archive.read_bytes()[:size_bytes])
+    result = run(archive)
+    assert result.return_value == 2 and "cannot be read to its end" in result.stderr
+
+
+@pytest.mark.parametrize("name", ["a.tar.gz", "a.zip"])
+@pytest.mark.parametrize("limit", ["UNPACKED_BYTES_MAX", "ENTRIES_MAX"])
+def test_archive_past_a_limit_is_refused(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, name: str, limit: str
+) -> None:
+    monkeypatch.setattr(archives, limit, 0)
+    assert "archives may hold at most" in str(run(pack(tmp_path / name, LOGS)).exception)
+
+
+def test_huge_header_is_not_held_in_memory(tmp_path: Path) -> None:
+    archive = pack(tmp_path / "a.tar.gz", {"x" * (2 << 20): HEALTHY})
+    assert "a header is too large" in str(run(archive).exception)
+
+
+def test_archive_in_an_archive_is_skipped(tmp_path: Path) -> None:
+    inner = pack(tmp_path / "inner.zip", LOGS).read_bytes()
+    result = run(pack(tmp_path / "a.tar", {"rank0.log": HEALTHY, "inner.zip": inner}))
+    assert result.return_value == 2 and "inner.zip: is an archive" in result.stderr
+
+
+def test_folder_with_a_skipped_file_is_not_called_healthy(tmp_path: Path) -> None:
+    (tmp_path / "rank0.log").write_bytes(HEALTHY)
+    (tmp_path / "rank1.log").touch()
+    assert run(tmp_path).return_value == 0
+    (tmp_path / "rank2.log").write_bytes(bytes(range(32)) * 9)
+    assert run(tmp_path).return_value == 2
