@@ -11,6 +11,7 @@ Privileges: CAP_SYSLOG, or membership in a group that may read the journal. Sour
 
 import contextlib
 import os
+import select
 import shutil
 import stat
 import subprocess
@@ -55,6 +56,8 @@ SERIES_MAX = 500
 SAVE_SECONDS = 30.0
 #: Time between reads of a plain file, which has no readiness notification.
 FILE_SECONDS = 0.1
+#: How long the first reading of the journal waits for its first entry.
+JOURNAL_START_SECONDS = 2.0
 
 
 class KernelLogSource(Protocol):
@@ -92,6 +95,8 @@ class DeviceSource:
                 return
             except BrokenPipeError:
                 continue  # records were overwritten; the next sequence number shows how many
+            if not record:  # the kernel's log never ends; a container may mask it with /dev/null
+                raise OSError(0, "the device is empty")
             number = _sequence(record)
             if number is None:
                 continue
@@ -149,9 +154,20 @@ class FileSource:
 
 
 class JournalSource:
-    """`journalctl -k -f -o json`, where the kernel log is not readable."""
+    """`journalctl -k -f -o json`, where the kernel log is not readable.
 
-    def __init__(self, command: str, after: str) -> None:
+    For a user who may not read the system's journal, journalctl runs and prints no entry. Every
+    boot logs kernel messages, so a journal without any does not show them.
+
+    Attributes:
+        why: why the kernel log itself is not read.
+        is_empty: no entry of this boot has been seen.
+    """
+
+    def __init__(self, command: str, after: str, why: str = "") -> None:
+        self.why = why
+        self.is_empty = not after.startswith("s=")
+        self._wait_seconds = JOURNAL_START_SECONDS if self.is_empty else 0.0
         arguments = [command, "-k", "-b", "-f", "-o", "json", "--no-pager"]
         arguments += ["--after-cursor", after] if after.startswith("s=") else ["-n", "all"]
         self._process = subprocess.Popen(
@@ -170,17 +186,21 @@ class JournalSource:
         return self._descriptor
 
     def records(self, count_max: int) -> Iterator[tuple[str, str]]:
+        if self._wait_seconds:
+            select.select([self._descriptor], [], [], self._wait_seconds)
+            self._wait_seconds = 0.0
         try:
             chunk = os.read(self._descriptor, count_max * 512)
         except BlockingIOError:
             return
         if not chunk:
-            raise OSError(0, "journalctl has ended")
+            raise OSError(0, f"{self.why}, and journalctl has ended")
         *lines, self._partial = (self._partial + chunk).split(b"\n")
         self._partial = self._partial[-RECORD_BYTES_MAX:]
         for line in lines:
             with contextlib.suppress(msgspec.MsgspecError):
                 entry = msgspec.json.decode(line, type=_JournalEntry)
+                self.is_empty = False
                 yield entry.cursor, line.decode("utf-8", "replace")
 
     def close(self) -> None:
@@ -206,10 +226,10 @@ def open_source(path: Path, journalctl: str, after: str) -> KernelLogSource:
         if stat.S_ISCHR(os.stat(path).st_mode):
             return DeviceSource(path, after)
         return FileSource(path, after)
-    except OSError:
+    except OSError as error:
         if not journalctl or shutil.which(journalctl) is None:
             raise
-        return JournalSource(journalctl, after)
+        return JournalSource(journalctl, after, f"{path}: {error.strerror}")
 
 
 def _sequence(record: bytes) -> int | None:
@@ -285,12 +305,19 @@ class Kmsg(Collector):
         except OSError as error:
             self.close()
             raise CollectorError(f"the kernel log cannot be read: {error.strerror}") from None
+        note = ""
+        if isinstance(self._source, JournalSource):
+            if self._source.is_empty:
+                raise CollectorError(
+                    f"{self._source.why}, and the journal shows no kernel message of this boot"
+                )
+            note = f"from the journal ({self._source.why})"
         signals += [
             self._complete(signal, self._cursor, now) for signal in self._limiter.summaries(now)
         ]
         self._save_now = bool(signals) or now - self._saved_at > SAVE_SECONDS
         self._read_at = now
-        return Readings(signals=signals, samples=self._samples())
+        return Readings(signals=signals, samples=self._samples(), note=note)
 
     def on_delivered(self) -> None:
         """Save the cursor, now that the agent has the signals."""

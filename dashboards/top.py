@@ -81,7 +81,7 @@ class StepRates:
 def top(config: Path | None, interval: float, once: bool, as_json: bool) -> int:
     """Show witnesses, jobs with their pace, and open incidents, live. Press q to quit.
 
-    Exits 1 if an incident with response `page` or above is open.
+    Exits 1 if an incident with response `page` or above is open, or a node has a blind spot.
     """
     from detectors.witness.api.client import Client
 
@@ -143,7 +143,7 @@ def screen(
     from rich.console import Group
     from rich.text import Text
 
-    from detectors.operators.terminal_output import plain
+    from detectors.operators.terminal_output import coverage_texts, plain
 
     warnings = status.warnings
     standing = [
@@ -151,9 +151,10 @@ def screen(
     ]
     lines = 1_000_000
     if height is not None:
-        lines = max(4, height - HEAD_LINES - len(warnings) - 2 * len(standing) - 6)
+        lines = max(4, height - HEAD_LINES - len(warnings) - 2 * len(standing) - 7)
     job_lines = min(len(jobs), max(2, lines // 3))
     parts: list[Any] = [_head(status, stale)]
+    parts += coverage_texts(status.coverage)[:1]
     for standstill in standing[: max(1, lines // 3)]:
         parts.append(Text(plain(full_text(standstill)), style="bold red"))
     for warning in warnings[: max(1, lines // 3)]:
@@ -164,7 +165,7 @@ def screen(
         limit = max(2, (lines - job_lines) // INCIDENT_LINES)
         parts += _incident_texts(status.open, limit, wrap=height is None)
     else:
-        parts.append(Text("no open incidents", style="green"))
+        parts.append(Text("no open incidents", style="" if status.is_blind else "green"))
     return Group(*parts)
 
 
@@ -312,5 +313,5 @@ def _quit_key() -> Iterator[Callable[[float], bool]]:
 
 
 def _exit_status(status: StatusView) -> int:
-    """Return 1 if a confirmed incident with response `page` or above is open, else 0."""
-    return int(any(incident.needs_attention for incident in status.open))
+    """Return 1 if an incident needs attention or a node has a blind spot, else 0."""
+    return int(status.is_blind or any(incident.needs_attention for incident in status.open))

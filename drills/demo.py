@@ -31,6 +31,7 @@ from outrider.config.fleet import FleetSection
 from outrider.config.security import SecuritySection
 from outrider.config.site import Config, read_config
 from outrider.config.witness import WitnessSection
+from outrider.coverage import COLLECTOR_REPORT, COLLECTORS
 from outrider.protocol.wire import (
     signal_id,
 )
@@ -199,6 +200,12 @@ class DemoFleet:
             ]
             self.emit("gpu_count", node=node, value=GPUS, data={"expected": GPUS, "gpus": gpus})
 
+    def report_collectors(self, nodes: list[str]) -> None:
+        """Report that all collectors of some nodes read their sources."""
+        states = {names[0]: {"state": "reads"} for names in COLLECTORS.values()}
+        for node in nodes:
+            self.emit(COLLECTOR_REPORT, node=node, data={"states": states})
+
     # --- faults ---
 
     def break_something(self) -> str:
@@ -325,6 +332,7 @@ class DemoServices:
         async with self._client, receiving(self._receive, port=port):
             for job in self._fleet.jobs.values():
                 self._fleet.describe(job)
+            self._fleet.report_collectors(self._nodes)
             await asyncio.gather(self._beat(), self._send(), self._break())
 
     async def _beat(self) -> None:

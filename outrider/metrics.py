@@ -449,6 +449,16 @@ _ALL: Final[tuple[Metric, ...]] = (
         ),
     ),
     Metric(
+        name="outrider_coverage_nodes",
+        type="gauge",
+        component="witness",
+        labels=("kind", "state"),
+        help=(
+            "Nodes by the coverage of each kind of signal (heartbeats, kernel_log, gpus, network, "
+            "disks, jobs): watched, blind, or no_source."
+        ),
+    ),
+    Metric(
         name="outrider_spares_free",
         type="gauge",
         component="witness",

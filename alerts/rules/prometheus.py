@@ -210,6 +210,14 @@ SELF: Final[tuple[tuple[str, str, str, str, str], ...]] = (
         "More than 1,000 messages are waiting for delivery.",
     ),
     (
+        "OutriderBlindNodes",
+        'max by (kind) (outrider_coverage_nodes{state="blind"}) > 0',
+        "10m",
+        "warning",
+        "A kind of signal is not seen on nodes that should have it, so faults there go unnoticed."
+        " `outrider status` shows where, since when and why.",
+    ),
+    (
         "OutriderCollectorFails",
         "max by (node, collector) (outrider_collector_success) == 0",
         "10m",

@@ -71,20 +71,11 @@ def read_once(
 
 
 def _row(name: str, state: CollectorState, stuck: bool, signals: list[Signal]) -> FirstReading:
-    reason = state.reason
-    if stuck:
-        shown = "stuck"
-        reason = reason or f"no answer within {LIMIT_SECONDS:g} s"
-    elif state.supported is False:
-        shown = "absent"
-    elif state.success is False:
-        shown = "broken"
-    else:
-        shown = "reads"
+    no_answer = f"no answer within {LIMIT_SECONDS:g} s"
     return FirstReading(
         collector=name,
-        state=shown,
-        reason=reason,
+        state="stuck" if stuck else state.condition,
+        reason=state.reason or (no_answer if stuck else ""),
         seconds=None if stuck else round(state.seconds, 4),
         signals=tuple(signals),
         samples={one.name + _labels(one.labels): one.value for one in state.samples},

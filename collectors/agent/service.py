@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
+from collectors.agent.collector_reports import CollectorReports
 from collectors.agent.heartbeats import (
     HeartbeatSender,
     HeartbeatSocket,
@@ -195,6 +196,7 @@ class Agent:
             self._on_collector_signal,
         )
         self.supervisor.on_rank = self._on_rank_found
+        self.reports = CollectorReports(node, self.supervisor.states, self.spool.add)
         self.page.sources.append(self.supervisor.families)
 
     def _build(self, config: Config, credential: AgentCredential) -> None:
@@ -304,6 +306,7 @@ class Agent:
         self.supervisor.start()
         self.loop.watch(self._port, self._port.answer)
         self.loop.every(self.section.heartbeat_seconds, self.heartbeats.send)
+        self.loop.every(CHECK_SECONDS, lambda: self.reports.check(self.loop.clock.monotonic()))
         self.loop.every(self.section.page_seconds, self.ranks.poll)
         for task in (
             self.partner.keep_running,
@@ -368,6 +371,7 @@ class Agent:
     def _on_witness_lost(self) -> None:
         """Repeat what a witness lacks if it has started again."""
         self.ranks.report_jobs_again()
+        self.reports.send_again()
         self.outgoing.counters.send_again()
         self.outgoing.places.send_again()
 

@@ -45,6 +45,7 @@ from collectors.runtime.types import (
     RankUpdate,
     Readings,
 )
+from outrider.coverage import CollectorCondition
 from outrider.metrics import METRICS
 from outrider.signals import Signal
 
@@ -81,6 +82,13 @@ class CollectorState:
     #: The samples that were last asked for, and their families.
     _grouped: tuple[list[MetricSample], list[MetricFamily]] | None = None
 
+    @property
+    def condition(self) -> CollectorCondition:
+        """Whether the collector reads its source, by its last result."""
+        if self.supported is False:
+            return "absent"
+        return "broken" if self.success is False else "reads"
+
     def families(self, node: str) -> list[MetricFamily]:
         """Return the samples by metric, each with the label `node`."""
         samples = self.samples
@@ -99,8 +107,8 @@ class CollectorState:
             self.good_at = result.now if self.success else self.good_at
             return []
         match result.outcome:
-            case Readings(signals=found, samples=samples):
-                self._mark_good("", result.now)
+            case Readings(signals=found, samples=samples, note=note):
+                self._mark_good(note, result.now)
                 if samples is not None:
                     valid = [
                         one for one in samples if one.name in METRICS and math.isfinite(one.value)

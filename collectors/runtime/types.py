@@ -48,12 +48,13 @@ class Readings(msgspec.Struct, frozen=True, kw_only=True, tag="readings"):
     """What one reading found.
 
     `samples` replace the collector's previous ones; None keeps them (a reading of events only).
-    `ranks` tell the agent whose jobs run here.
+    `ranks` tell the agent whose jobs run here. `note` names a source that replaces the usual one.
     """
 
     signals: list[Signal] = []
     samples: list[MetricSample] | None = None
     ranks: list[FoundRank] = []
+    note: str = ""
 
 
 class NoData(msgspec.Struct, frozen=True, tag="no_data"):

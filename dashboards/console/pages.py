@@ -303,6 +303,7 @@ def _add_jobs_and_nodes(pages: Pages) -> None:
         if found is None:
             raise Refusal(404, "unknown", "the configuration has no such node")
         heard = recent.heard.get(name)
+        council = read_leader_state((await pages.ledger.leader_state()).council)
         ranks = {
             history.job: [rank for rank, slot in enumerate(history.slots) if slot[0] == name]
             for history in recent.jobs.values()
@@ -312,6 +313,7 @@ def _add_jobs_and_nodes(pages: Pages) -> None:
                 "node": msgspec.to_builtins(found),
                 "spare": name in recent.fleet.spares,
                 "heard_s": None if heard is None else recent.now() - heard,
+                "coverage": pages.coverage.summary(council, name),
                 "agentless": None if heard is not None else _coverage(recent.agentless.get(name)),
                 "jobs": {job: numbers for job, numbers in ranks.items() if numbers},
                 "readings": [_signal_line(wall, signal) for wall, signal in recent.watch(name)],

@@ -42,12 +42,15 @@ def headline(report: Report) -> list[tuple[str, str]]:
         ("Time to detect", _durations(report.detection)),
         ("Time to recover", _durations(report.recovery)),
         ("Incidents", f"{report.incidents} confirmed, {alarms} among them"),
+        ("Coverage now", report.coverage.headline() if report.coverage else "unknown"),
     ]
 
 
 def notes(report: Report) -> list[str]:
     """Return what the figures do not cover."""
     found = list(report.notes)
+    if report.coverage is not None:
+        found += [text for is_blind, text in report.coverage.gap_lines() if is_blind]
     if report.recorded_since is None:
         found.append("no job's time is recorded in this period")
     elif report.recorded_since > report.since:

@@ -11,6 +11,7 @@ import msgspec
 from msgspec import UNSET, UnsetType
 
 from detectors.core.recovery import NewestRestart
+from outrider.coverage import Coverage
 from outrider.incidents import CrashLoop, Replace, ReplayVerdict, ResultDetail, Standstill
 from outrider.protocol.wire import UNREADABLE
 from outrider.signals import Subject, valid_part
@@ -214,7 +215,7 @@ class OutOfService(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class StatusView(msgspec.Struct, frozen=True, kw_only=True):
-    """The answer of `/v1/status`."""
+    """The answer of `/v1/status`. `coverage` None: the witness is older, and does not know it."""
 
     site: str = ""
     mode: str = ""
@@ -229,6 +230,12 @@ class StatusView(msgspec.Struct, frozen=True, kw_only=True):
     out_of_service: dict[str, OutOfService] = {}
     open: tuple[IncidentView, ...] = ()
     warnings: tuple[str, ...] = ()
+    coverage: Coverage | None = None
+
+    @property
+    def is_blind(self) -> bool:
+        """Whether something that should be watched is not."""
+        return self.coverage is not None and not self.coverage.is_complete
 
 
 class SiteStatus(msgspec.Struct, frozen=True, kw_only=True):
@@ -253,6 +260,7 @@ class SiteStatus(msgspec.Struct, frozen=True, kw_only=True):
     witnesses: dict[str, WitnessStatus] = {}
     warnings: list[str] = []
     nodes: int = 0
+    coverage: Coverage | None = None
     spares: list[str] = []
     jobs: dict[str, JobStatus] = {}
     training: Training = Training()

@@ -232,9 +232,10 @@ def journal(
     help="After a start: wait so long for a leader, all witnesses and the deliverer.",
 )
 def status(config: Path | None, as_json: bool, wait: float) -> int:
-    """Show witnesses, jobs, open incidents and warnings. Exit 1 if one needs attention.
+    """Show witnesses, jobs, open incidents and coverage. Exit 1 if something needs attention.
 
-    That is a confirmed incident whose response is page, drain or restart.
+    That is a confirmed incident whose response is page, drain or restart, or a node with a blind
+    spot. With --wait, which runs before the agents have started, blind spots are only shown.
     """
     from detectors.ledger.views import StatusView, read_view
 
@@ -253,7 +254,8 @@ def status(config: Path | None, as_json: bool, wait: float) -> int:
         from detectors.operators.terminal_output import print_status
 
         print_status(shown)
-    return int(any(incident.needs_attention for incident in shown.open))
+    needs_attention = any(incident.needs_attention for incident in shown.open)
+    return int(needs_attention or (shown.is_blind and not wait))
 
 
 @click.command()
@@ -288,14 +290,16 @@ def incidents(
         for one in found:
             click.echo(json.dumps(one))
         return 0
-    from detectors.ledger.views import IncidentView, read_views
-    from detectors.operators.terminal_output import print_incident, print_incidents
+    from detectors.ledger.views import IncidentView, StatusView, read_view, read_views
+    from detectors.operators.terminal_output import print_coverage, print_incident, print_incidents
 
     shown = read_views(IncidentView, found)
     if incident:
         print_incident(shown[0])
     else:
         print_incidents(shown)
+    if not shown:
+        print_coverage(read_view(StatusView, client.get("/v1/status")).coverage)
     return 0
 
 

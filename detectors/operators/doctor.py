@@ -13,6 +13,7 @@ import shlex
 import socket
 import ssl
 import stat
+import subprocess
 import sys
 import time
 import urllib.error
@@ -23,7 +24,9 @@ from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any, Final, Literal
 
-from detectors.witness.api.client import open_directly, refusal_reason
+import msgspec
+
+from detectors.witness.api.client import Client, open_directly, refusal_reason
 from outrider import timeout_order
 from outrider.cli.plurals import counted
 from outrider.config.agent import AgentSection
@@ -33,9 +36,23 @@ from outrider.config.security import SecuritySection
 from outrider.config.site import Config, SiteSection, site_timeouts
 from outrider.config.snapshots import SnapshotsSection
 from outrider.config.witness import Member, WitnessSection
-from outrider.errors import InputError
+from outrider.coverage import (
+    REASON_CHARS_MAX,
+    CollectorCondition,
+    CollectorStatus,
+    Coverage,
+    collector_gaps,
+)
+from outrider.errors import InputError, OutriderError
 from outrider.fleet import Node
-from outrider.protocol.wire import NODE_HEADER, NONCE_BYTES, probe_answer, probe_question
+from outrider.own_packages import module_command
+from outrider.protocol.wire import (
+    NODE_HEADER,
+    NONCE_BYTES,
+    UNREADABLE,
+    probe_answer,
+    probe_question,
+)
 from outrider.system.safe_paths import check_folder
 from outrider.system.site_commands import scontrol
 from outrider.system.tls import Validity, accepts_host, server_context, validity_of
@@ -52,6 +69,8 @@ RECEIVE_BYTES_A_NODE: Final = 1024
 HANDSHAKE_SECONDS: Final = 3.0
 #: Free space that a snapshot folder needs: less is too little for any real model.
 FREE_BYTES_MIN: Final = 1 << 30
+#: How long the collectors may take for one reading, seconds; their own limit is 12.
+COLLECTORS_SECONDS: Final = 60.0
 #: Types of file systems that are in memory.
 MEMORY_FILE_SYSTEMS: Final = frozenset({"tmpfs", "ramfs", "hugetlbfs"})
 
@@ -100,6 +119,8 @@ def run_checks(config: Config, name: str | None) -> Iterator[CheckResult]:
         check_snapshot_folder,
         check_ports,
         check_gpus,
+        check_collectors,
+        check_coverage,
         check_lag,
         check_receive_buffer,
     ):
@@ -587,6 +608,58 @@ def check_gpus(checked: CheckedNode) -> Iterator[CheckResult]:
     found = sum(1 for _ in folder.iterdir())
     state: CheckState = "ok" if found == expected else "fail"
     yield CheckResult("cards", state, f"{found} found, {expected} expected")
+
+
+class _CollectorLine(msgspec.Struct):
+    """One line of `outrider agent --once --json`."""
+
+    collector: str
+    state: CollectorCondition
+    reason: str | None = None
+
+
+def check_collectors(checked: CheckedNode) -> Iterator[CheckResult]:
+    """Read every collector once, and check that an agent here would have no blind spot."""
+    if checked.node is None or checked.config.path is None:
+        return
+    options = ["--once", "--json", f"--config={checked.config.path}", f"--node={checked.name}"]
+    command = [*module_command("outrider.cli.shell"), "agent", *options]
+    try:
+        done = subprocess.run(command, capture_output=True, check=False, timeout=COLLECTORS_SECONDS)
+        lines = msgspec.json.Decoder(_CollectorLine).decode_lines(done.stdout)
+    except (subprocess.TimeoutExpired, *UNREADABLE):
+        lines = []
+    if not lines:
+        yield CheckResult("collectors", "fail", "they cannot be read: see `outrider agent --once`")
+        return
+    statuses = {
+        line.collector: CollectorStatus(line.state, (line.reason or "")[:REASON_CHARS_MAX])
+        for line in lines
+    }
+    gaps = collector_gaps(statuses, has_gpus=checked.node.gpus > 0)
+    reading = [name for name, status in statuses.items() if status.state == "reads"]
+    if reading:
+        yield CheckResult("collectors", "ok", f"these read their sources: {', '.join(reading)}")
+    for gap in gaps:
+        yield CheckResult("collectors", "fail" if gap.is_blind else "unknown", gap.text())
+
+
+def check_coverage(checked: CheckedNode) -> Iterator[CheckResult]:
+    """Report what the witnesses watch of this node, or of the fleet.
+
+    A blind spot is a warning only: this check also runs before any agent has started.
+    """
+    node = checked.node.node if checked.node else None
+    try:
+        answer = Client(checked.config, HANDSHAKE_SECONDS).get("/v1/coverage", node=node)
+        coverage = msgspec.convert(answer, Coverage)
+    except (OutriderError, msgspec.ValidationError) as error:
+        yield CheckResult("coverage", "unknown", f"the witnesses do not report it: {error}")
+        return
+    yield CheckResult("coverage", "ok" if coverage.is_complete else "warn", coverage.headline())
+    for is_blind, text in coverage.gap_lines():
+        if is_blind:
+            yield CheckResult("coverage", "warn", text)
 
 
 def check_lag(_checked: CheckedNode) -> Iterator[CheckResult]:

@@ -20,6 +20,7 @@ from detectors.ledger.views import (
 )
 from outrider.cli.plurals import counted
 from outrider.cli.terminal import Terminal
+from outrider.coverage import Coverage
 from outrider.explain.entries import REPAIRS
 from outrider.incidents import ResultDetail
 from outrider.parsers.hostlist import compress
@@ -87,9 +88,30 @@ def print_status(status: StatusView) -> None:
     if status.open:
         print_incidents(status.open)
     else:
-        console.print("no open incident", style="green")
+        console.print("no open incident", style="" if status.is_blind else "green")
+    print_coverage(status.coverage)
     for warning in status.warnings:
         _print_whole(Text(f"warning: {plain(warning)}", style="yellow"))
+
+
+def print_coverage(coverage: Coverage | None) -> None:
+    """Print what is watched, and the gaps."""
+    for line in coverage_texts(coverage):
+        _print_whole(line)
+
+
+def coverage_texts(coverage: Coverage | None) -> list[Text]:
+    """Return one line on what is watched, and one for each gap; None: an older witness."""
+    if coverage is None:
+        return [Text("coverage: unknown to this version of the witness", style="dim")]
+    headline = plain(f"coverage: {coverage.headline()}")
+    return [
+        Text(headline, style="green" if coverage.is_complete else "bold red"),
+        *(
+            Text(f"    {plain(text)}", style="red" if is_blind else "dim")
+            for is_blind, text in coverage.gap_lines()
+        ),
+    ]
 
 
 def _print_whole(line: Text) -> None:

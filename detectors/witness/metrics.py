@@ -18,6 +18,7 @@ from detectors.ledger.views import CouncilView, JobStatus, Training
 from detectors.witness.node_states import STATES, NodeStates
 from detectors.witness.recent_state import RecentState
 from outrider import __version__
+from outrider.coverage import KINDS, Coverage
 from outrider.fleet import Fleet, leaf_of
 from outrider.incidents import CONFIRMED, Action, Decision, IncidentChange
 from outrider.metrics import INCIDENT_LABELS, METRICS
@@ -203,6 +204,19 @@ def fleet_state(
     yield "outrider_brake", ("mass",), float((guard.hold_until or 0.0) > now)
     yield "outrider_brake", ("blind",), float(guard.blind)
     yield "outrider_brake", ("paused",), float(guard.paused)
+
+
+def coverage_readings(coverage: Coverage) -> Iterable[Reading]:
+    """Yield the number of nodes on which each kind of signal is watched, blind or has no source."""
+    for kind in KINDS:
+        watched, blind = coverage.watched[kind], coverage.blind[kind]
+        yield "outrider_coverage_nodes", (kind, "watched"), float(watched)
+        yield "outrider_coverage_nodes", (kind, "blind"), float(blind)
+        yield (
+            "outrider_coverage_nodes",
+            (kind, "no_source"),
+            float(coverage.nodes - watched - blind),
+        )
 
 
 def job_state(

@@ -14,6 +14,7 @@ from msgspec.structs import replace
 
 from detectors.prometheus.channels import CONDITION
 from detectors.prometheus.client import Store, StoreError
+from detectors.prometheus.exporter_gaps import EXPORTED_KINDS, NEEDS_AGENT, exporter_gaps
 from detectors.prometheus.gpu_signals import SOURCE
 from detectors.prometheus.node_names import NodeNames, Target
 from detectors.prometheus.node_signals import NodeSignals
@@ -23,6 +24,7 @@ from detectors.prometheus.tracks import Reading
 from outrider.catalogue.codes import CodeBook
 from outrider.cli.plurals import counted
 from outrider.config.prometheus import PrometheusSection
+from outrider.coverage import Gap
 from outrider.errors import OutriderError
 from outrider.fleet import Fleet
 from outrider.parsers.hostlist import compress
@@ -105,6 +107,8 @@ class PrometheusWatch:
         self._failures = 0
         self._repeat_due = 0.0
         self._next_fleet: Fleet | None = None
+        self._gaps: dict[str, tuple[Gap, ...]] = {}
+        self._update_gaps()
 
     def set_fleet(self, fleet: Fleet) -> None:
         """Watch other nodes from the next reading on: one may be under way."""
@@ -153,6 +157,7 @@ class PrometheusWatch:
             node = self._nodes[name]
             if not any(map(self._is_serious, node.signals.undated_xids())):
                 self.agentless[name] = node.measures
+        self._update_gaps()
         now = self._clock.monotonic()
         if not error or self._failures >= BLIND_READINGS:
             value, text = ("failed", self._blind_text()) if error else ("ok", None)
@@ -261,6 +266,30 @@ class PrometheusWatch:
 
     # --- status ---
 
+    def gaps(self, node: str) -> tuple[Gap, ...]:
+        """Return what is not watched on a node without an agent."""
+        return self._gaps.get(node) or _all_blind("no agent, and the store has not been read yet")
+
+    def _update_gaps(self) -> None:
+        wall = round(self._clock.wall())
+        before, self._gaps = self._gaps, {}
+        for name in self._watched():
+            began = min((gap.since for gap in before.get(name, ()) if gap.since), default=wall)
+            self._gaps[name] = tuple(
+                replace(gap, since=began) if gap.is_blind else gap for gap in self._gaps_now(name)
+            )
+
+    def _gaps_now(self, name: str) -> tuple[Gap, ...]:
+        if self._error:
+            return _all_blind(f"no agent, and {self._store.name}: {self._error}")
+        if name not in self._seen:
+            return _all_blind("no agent, and the store has no recent series of it")
+        if name in self._unread:
+            return _all_blind("no agent, and its series have not been read yet")
+        if self._store.warnings:
+            return _all_blind("no agent, and the store's answers are incomplete")
+        return exporter_gaps(self._nodes[name].measures)
+
     def _blind_text(self) -> str:
         nodes = counted(len(self._watched()), "node")
         return f"{nodes} without an agent cannot be watched: {self._store.name}: {self._error}"
@@ -301,6 +330,10 @@ class PrometheusWatch:
         if others := self._seen - self._fleet:
             found.append(f"in Prometheus, but not in [fleet] and not watched: {_listed(others)}")
         return found + [f"Prometheus's answers are incomplete: {x}" for x in self._store.warnings]
+
+
+def _all_blind(reason: str) -> tuple[Gap, ...]:
+    return NEEDS_AGENT, Gap(kinds=EXPORTED_KINDS, reason=reason)
 
 
 def _newest(readings: list[Reading]) -> list[Reading]:

@@ -40,7 +40,7 @@ from detectors.ledger.views import (
     read_leader_state,
     read_view,
 )
-from detectors.witness.api import agents, enrollment, operators, reports, teams
+from detectors.witness.api import agents, coverage, enrollment, operators, reports, teams
 from detectors.witness.api.agent_protocol import AgentConnections
 from detectors.witness.api.server import Access, Pages, serve
 from detectors.witness.engine_runner import EngineRunner
@@ -57,6 +57,7 @@ from detectors.witness.local_state.state_folder import mark_format
 from detectors.witness.metrics import (
     Metrics,
     Reading,
+    coverage_readings,
     fleet_state,
     heartbeat_ages,
     job_state,
@@ -83,6 +84,7 @@ from outrider.config.security import SecuritySection
 from outrider.config.site import Config, SiteSection, site_policy
 from outrider.config.targets import KubernetesTarget
 from outrider.config.witness import Member, WitnessSection
+from outrider.coverage import COLLECTOR_REPORT
 from outrider.errors import InputError
 from outrider.fleet import Fleet
 from outrider.fleet_change import FleetChange
@@ -223,6 +225,8 @@ class Witness:
             self.history,
             name,
         )
+        self.coverage = self.pages.coverage
+        self.coverage.store_gaps = self.prometheus.gaps if self.prometheus else None
         self.order_board = OrderBoard(self.ledger)
         self.receiver: HeartbeatReceiver | None = None
         self.tls: ReloadingContext | None = None
@@ -359,6 +363,7 @@ class Witness:
         self.agent_connections = AgentConnections(self.pages, routes, self.section.batch_bytes_max)
         operators.add_routes(self.pages, metrics, lambda: self._fleet, self._policy)
         reports.add_routes(self.pages)
+        coverage.add_route(self.pages)
         account = self.config.get(SecuritySection).enroll_account
         if account and self.node_keys is not None:
             enrollment.add_route(self.pages, self.node_keys, account)
@@ -383,6 +388,9 @@ class Witness:
             agents.pass_on(self._on_signal, self.rights, sender, signal)
 
     def _on_signal(self, signal: Signal) -> None:
+        if signal.kind == COLLECTOR_REPORT:  # no rule reads it, and agents repeat it
+            self.coverage.on_report(signal)
+            return
         if signal.kind == "job":
             self.recent_state.on_members(signal)
         self.store.add_signal(signal)
@@ -392,6 +400,7 @@ class Witness:
         self._fleet = self.leader.fleet = fleet
         self.engine.set_fleet(fleet, change)
         self.recent_state.set_fleet(fleet)
+        self.coverage.follow_fleet()
         self.history.set_fleet(fleet)
         if self.prometheus is not None:
             self.prometheus.set_fleet(fleet)
@@ -557,6 +566,7 @@ class Witness:
             witnesses={name: WitnessStatus(up=self.peers.get(name)) for name in self.names},
             warnings=[*self.warnings(leader), *_disabled_targets(controls)],
             nodes=len(self._fleet.nodes),
+            coverage=self.coverage.summary(council),
             spares=states.free_spares(),
             jobs=jobs,
             training=Training.of(jobs.values()),
@@ -665,6 +675,7 @@ class Witness:
         yield from fleet_state(
             self._fleet, self._node_states(records.values(), council), council, now
         )
+        yield from coverage_readings(self.coverage.summary(council))
         yield from job_state(jobs, self.recent_state, records)
         yield from heartbeat_ages(self.recent_state)
 

@@ -9,7 +9,7 @@ import pytest
 
 from collectors.kmsg import Kmsg
 from collectors.runtime.gpu_inventory import GpuInventory, InstalledGpu
-from collectors.runtime.types import CallTracker, CollectorContext, Readings
+from collectors.runtime.types import CallTracker, CollectorContext, CollectorError, Readings
 from outrider.config.collectors import CollectorsSection
 from outrider.signals import Signal
 
@@ -211,4 +211,30 @@ def test_uses_the_journal_without_a_kernel_log(tmp_path: Path) -> None:
     collector.on_delivered()
     assert isinstance(outcome, Readings) and [signal.value for signal in outcome.signals] == [79]
     assert "s=1;i=2" in (tmp_path / "kmsg.json").read_text()
+    collector.close()
+
+
+@pytest.mark.real
+@pytest.mark.parametrize(
+    ("path", "script", "reason"),
+    [
+        ("none", "exec sleep 60", "the journal shows no kernel message"),
+        ("/dev/null", "exit 1", "the device is empty"),
+    ],
+)
+def test_an_empty_source_is_an_error(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, path: str, script: str, reason: str
+) -> None:
+    monkeypatch.setattr("collectors.kmsg.JOURNAL_START_SECONDS", 0.0)
+    program = tmp_path / "journalctl"
+    program.write_text(f"#!/bin/sh\n{script}\n")
+    program.chmod(0o755)
+    section = CollectorsSection(kmsg_path=str(tmp_path / path), journalctl=str(program))
+    collector = Kmsg(
+        CollectorContext(node="n1", boot="b", state_dir=str(tmp_path), section=section),
+        CallTracker(),
+    )
+    assert collector.supported() is None
+    with pytest.raises(CollectorError, match=reason):
+        collector.read(100.0)
     collector.close()

@@ -2,6 +2,7 @@
 import { html, useState } from "./vendor/preact-htm.js";
 import { t } from "./i18n.js";
 import { isOpen, state, useTopics } from "./store.js";
+import { Coverage, isComplete } from "./coverage.js";
 import { FleetMap } from "./map.js";
 import { Line, sorted } from "./incidents.js";
 import { Training } from "./jobs.js";
@@ -24,7 +25,7 @@ export function FleetPage() {
     ${state.letters.every((letter) => letter === "u") ? html`<${Empty} why=${t("No heartbeat has arrived. Start on each node:")} command="outrider agent" />` : null}
     ${state.letters.includes("a") ? html`<p class="soft">${t("Agentless nodes are watched through Prometheus. Their exporters show no fault, but cannot show lost nodes or jobs.")}</p>` : null}
     ${fleet.nodes.length <= TILED_MAX ? html`<${Racks} nodes=${[...fleet.nodes.keys()]} />` : html`<${LargeFleet} fleet=${fleet} />`}
-    <section aria-labelledby="open-now"><h2 id="open-now">${t("Open incidents")}</h2><${OpenNow} /></section>
+    <section aria-labelledby="open-now"><h2 id="open-now">${t("Open incidents")}</h2><${OpenNow} /><${CoverageNow} /></section>
     <${Unhealthy} />`;
 }
 
@@ -83,9 +84,15 @@ function Counts() {
     html`<li key=${letter} class=${counts[letter] ? "" : "zero"}><span class=${`dot d-${name}`} aria-hidden="true"></span>${t(name)} <b>${counts[letter] || 0}</b></li>`)}</ul>`;
 }
 
+function CoverageNow() {
+  useTopics("status");
+  return html`<${Coverage} coverage=${state.status.coverage} />`;
+}
+
 function OpenNow() {
+  useTopics("status");
   const open = sorted([...state.incidents.values()].filter(isOpen));
-  if (!open.length) return html`<p class="good">${t("no open incidents")}</p>`;
+  if (!open.length) return html`<p class=${isComplete(state.status.coverage) ? "good" : "soft"}>${t("no open incidents")}</p>`;
   return html`<ul class="lines">${open.slice(0, 12).map((incident) => html`<${Line} key=${incident.incident} incident=${incident} />`)}</ul>
     ${open.length > 12 ? html`<p><a href="#/incidents">${t("all {n} open incidents", { n: open.length })}</a></p>` : null}`;
 }
@@ -106,6 +113,6 @@ function Unhealthy() {
     text(fleet.racks[fleet.rack[node]]), fleet.switch[node].map((one) => text(fleet.switches[one])).join(", "),
   ]);
   return html`<section aria-labelledby="unhealthy"><h2 id="unhealthy">${t("Unhealthy nodes")} <span class="soft">${count}</span></h2>
-    <${Table} caption=${t("Unhealthy nodes")} heads=${[t("node"), t("state"), t("rack"), t("switches")]} rows=${lines} empty=${state.letters.includes("a") ? t("no fault is seen") : t("all nodes are healthy")} />
+    <${Table} caption=${t("Unhealthy nodes")} heads=${[t("node"), t("state"), t("rack"), t("switches")]} rows=${lines} empty=${state.letters.includes("a") || state.status.coverage?.blind_nodes ? t("no fault is seen") : t("all nodes are healthy")} />
     ${count > rows.length ? html`<p class="soft">${t("{n} more not shown", { n: count - rows.length })}</p>` : null}</section>`;
 }

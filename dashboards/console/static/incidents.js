@@ -1,6 +1,7 @@
 // The list of incidents, and one incident with its evidence, votes, timeline and operators' actions.
 import { html, useEffect, useRef, useState } from "./vendor/preact-htm.js";
 import { fillIn } from "./commands.js";
+import { Coverage, isComplete } from "./coverage.js";
 import { faultText, t } from "./i18n.js";
 import { ask, isOpen, keep, OPEN, state, notify, useTopics, who } from "./store.js";
 import { counterEvidence, nextSteps, votesOf, waitsForApproval } from "./explanations.js";
@@ -57,7 +58,7 @@ export function IncidentsPage() {
       <span class="soft" role="status">${t("{n} found", { n: found.length })}</span>
     </div>
     ${found.length ? html`<ul class="lines">${found.slice(0, shown).map((incident) => html`<${Line} key=${incident.incident} incident=${incident} />`)}</ul>`
-      : html`<p class=${filter === "open" && !asked ? "good" : "soft"}>${filter === "open" && !asked ? t("no open incidents") : t("no entries")}</p>`}
+      : html`<p class=${filter === "open" && !asked && isComplete(state.status.coverage) ? "good" : "soft"}>${filter === "open" && !asked ? t("no open incidents") : t("no entries")}</p><${Coverage} coverage=${state.status.coverage} />`}
     <p class="tools">${found.length > shown ? html`<button onClick=${() => setShown(shown + PAGE)}>${t("show {n} more", { n: Math.min(PAGE, found.length - shown) })}</button>` : null}
       <button class="quiet" onClick=${more}>${t("load older incidents")}</button> <span class="soft" role="status">${older}</span></p>`;
 }

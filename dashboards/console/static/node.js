@@ -1,6 +1,7 @@
 // One node: state, jobs, incidents, charts of its GPUs and ports, last events and readings.
 import { html } from "./vendor/preact-htm.js";
 import { fillIn } from "./commands.js";
+import { Coverage } from "./coverage.js";
 import { t } from "./i18n.js";
 import { ask, state, useTopics } from "./store.js";
 import { Decide, Line, sorted } from "./incidents.js";
@@ -32,6 +33,7 @@ export function NodePage({ name }) {
         : html`<${Decide} id="maintenance" title=${t("Maintenance")} path="/v1/maintenance" hours=${true} body=${{ node: name, on: true }} what=${t("Suspends all actions on {name} for the given time.", { name })} />`}
       ${quarantined ? html`<${Decide} id="release" title=${t("Release")} path="/v1/release" body=${{ node: name }} what=${t("Ends the quarantine of {name}: it can get work again.", { name })} />` : null}</div>` : null}
     ${details.agentless ? html`<${Agentless} ...${details.agentless} />` : details.heard_s === null ? html`<${Empty} why=${t("No heartbeat has arrived. Start the agent on this node, or check it there:")} command=${fillIn("outrider doctor --node NODE", { node: name })} />` : null}
+    <${Coverage} coverage=${details.coverage} />
     <div class="columns"><section aria-labelledby="node-jobs"><h2 id="node-jobs">${t("Jobs")}</h2>${jobs.length ? html`<ul>${jobs.map(([job, ranks]) => html`<li key=${job}><a href=${link("job", job)}>${job}</a> · ${t("ranks")} ${runs(ranks)}</li>`)}</ul>` : html`<p class="soft">${details.agentless || details.heard_s === null ? t("jobs are seen only by an agent") : t("no job runs here")}</p>`}</section>
     <section aria-labelledby="node-incidents"><h2 id="node-incidents">${t("Incidents")}</h2>${about.length ? html`<ul class="lines">${about.slice(0, 20).map((incident) => html`<${Line} key=${incident.incident} incident=${incident} />`)}</ul>` : html`<p class="soft">${t("no entries")}</p>`}</section></div>
     <${Gauges} gauges=${Object.entries(details.gauges)} marks=${incidentMarks(about)} />

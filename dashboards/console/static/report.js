@@ -1,5 +1,6 @@
 // The report of a period, with the figures of `outrider report`.
 import { html, useState } from "./vendor/preact-htm.js";
+import { Coverage } from "./coverage.js";
 import { t } from "./i18n.js";
 import { ask } from "./store.js";
 import { figure, link, NodeLink, percent, Range, since, span, Table, text, useAnswer, Wait, When } from "./ui.js";
@@ -32,6 +33,7 @@ export function ReportPage() {
   return html`${head}${error ? html`<p class="bad" role="alert">${error}</p>` : null}
     <dl class="facts">${facts.map(([title, value]) => html`<div key=${title}><dt>${title}</dt><dd>${text(value)}</dd></div>`)}</dl>
     ${report.recorded_since > report.since ? html`<p class="soft">${t("Jobs are recorded from")} <${When} wall=${report.recorded_since} /></p>` : null}
+    <${Coverage} coverage=${report.coverage} />
     ${report.notes.map((note) => html`<p key=${note} class="bad">${text(note)}</p>`)}
     <${Part} title=${t("GPU-hours lost by cause")} heads=${[t("cause"), t("GPU-hours"), t("share"), t("number")]} rows=${report.causes.map((one) =>
       [text(one.cause), hours(one.gpu_hours), html`<progress max=${total.lost_gpu_hours} value=${one.gpu_hours} aria-label=${text(one.cause)}></progress>`, one.times])} />

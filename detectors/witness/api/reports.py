@@ -45,7 +45,9 @@ def add_routes(pages: Pages) -> None:
                 return site_report(period, [one for one in spells if one.job in shown], team_of)
 
             made = await asyncio.to_thread(compute)
-        return answer(msgspec.structs.replace(made, notes=[*notes, *more]))
+        council = read_leader_state((await pages.ledger.leader_state()).council)
+        coverage = pages.coverage.summary(council)
+        return answer(msgspec.structs.replace(made, notes=[*notes, *more], coverage=coverage))
 
     async def node(request: web.Request) -> web.Response:
         name = request.query.get("name", "")

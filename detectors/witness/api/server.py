@@ -35,6 +35,7 @@ from aiohttp.http import HttpProcessingError
 from detectors.ledger.protocol import Ledger, LedgerError
 from detectors.ledger.views import SiteStatus
 from detectors.witness.api.teams import WHOLE_SITE, JobScope
+from detectors.witness.fleet_coverage import FleetCoverage
 from detectors.witness.history.of_leader import LeaderHistory
 from detectors.witness.history.recorder import HistoryRecorder
 from detectors.witness.recent_state import RecentState
@@ -446,7 +447,8 @@ class Refusal(Exception):
 class Pages:
     """The routes of one witness.
 
-    Other packages may use `config`, `ledger` (to read), `status`, `recent_state` and `scope`.
+    Other packages may use `config`, `ledger` (to read), `status`, `recent_state`, `coverage` and
+    `scope`.
 
     Attributes:
         history: as this witness has recorded it; `leader_history`: as readers get it.
@@ -472,6 +474,7 @@ class Pages:
         self.status = status
         self.recent_state = recent_state or RecentState(Fleet(), ledger.clock)
         self.history = history or HistoryRecorder(self.recent_state, ledger.clock)
+        self.coverage = FleetCoverage(self.recent_state, ledger.clock)
         self.leader_history = LeaderHistory(self.history, ledger, config, witness)
         self.news = asyncio.Event()
         self.before_answer: list[Callable[[web.Request, web.StreamResponse], Awaitable[None]]] = []

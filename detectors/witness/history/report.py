@@ -14,6 +14,7 @@ from detectors.ledger.incident_record import IncidentRecord
 from detectors.witness.history.job_time import Spell
 from detectors.witness.history.node_log import NodeEntry
 from detectors.witness.ledger_writes import NOTIFY
+from outrider.coverage import Coverage
 from outrider.incidents import CONFIRMED, OF_A_MACHINE
 
 #: How long before the last step an incident may have been opened that stopped the job, seconds.
@@ -115,6 +116,7 @@ class Report(msgspec.Struct, frozen=True, kw_only=True):
         refuted: suspicions that were never confirmed, and so woke no one.
         waiting: nodes that wait for a repair now; `outages`: all that were out in the period.
         notes: what the report cannot know.
+        coverage: what was watched when the report was made; None: an older witness made it.
     """
 
     site: str
@@ -137,6 +139,7 @@ class Report(msgspec.Struct, frozen=True, kw_only=True):
     outages: list[Outage]
     false_alarms: list[IncidentLine]
     notes: list[str] = []
+    coverage: Coverage | None = None
 
 
 class NodeReport(msgspec.Struct, frozen=True, kw_only=True):

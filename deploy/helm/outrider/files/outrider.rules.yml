@@ -1027,6 +1027,17 @@ groups:
         annotations:
           summary: "More than 1,000 messages are waiting for delivery."
           runbook: "outrider explain monitor.blind"
+      - alert: "OutriderBlindNodes"
+        expr: "max by (kind) (outrider_coverage_nodes{state=\"blind\"}) > 0"
+        for: "10m"
+        labels:
+          severity: "warning"
+          level: "monitor"
+          cluster: "cluster"
+          source: "rules"
+        annotations:
+          summary: "A kind of signal is not seen on nodes that should have it, so faults there go unnoticed. `outrider status` shows where, since when and why."
+          runbook: "outrider explain monitor.blind"
       - alert: "OutriderCollectorFails"
         expr: "max by (node, collector) (outrider_collector_success) == 0"
         for: "10m"

@@ -1,0 +1,50 @@
+"""Report to the witnesses which collectors read their sources, so that they know their coverage."""
+
+import math
+from collections.abc import Callable, Mapping
+from typing import Final
+
+import msgspec
+
+from collectors.agent.supervisor import CollectorState
+from outrider.coverage import COLLECTOR_REPORT, COLLECTORS, REASON_CHARS_MAX, CollectorStatus
+from outrider.signals import Signal
+
+#: An unchanged report is repeated this often, for a witness that has lost it, seconds.
+REPEAT_SECONDS: Final = 300.0
+_NAMES: Final = frozenset(name for names in COLLECTORS.values() for name in names)
+
+
+class CollectorReports:
+    """Sends one signal when the state of a collector changes."""
+
+    def __init__(
+        self, node: str, states: Mapping[str, CollectorState], send: Callable[[Signal], object]
+    ) -> None:
+        self._node = node
+        self._states = {name: state for name, state in states.items() if name in _NAMES}
+        self._send = send
+        self._sent: list[str] = []
+        self._due_t = -math.inf
+
+    def send_again(self) -> None:
+        """Repeat the report at the next check."""
+        self._due_t = -math.inf
+
+    def check(self, now: float) -> None:
+        """Send a report if one is due, once every collector has been read or has hung."""
+        if any(
+            state.supported is None and state.success is None for state in self._states.values()
+        ):
+            return
+        conditions: list[str] = [state.condition for state in self._states.values()]
+        if not conditions or (conditions == self._sent and now < self._due_t):
+            return
+        self._sent = conditions
+        self._due_t = now + REPEAT_SECONDS
+        statuses = {
+            name: CollectorStatus(state.condition, state.reason[:REASON_CHARS_MAX])
+            for name, state in self._states.items()
+        }
+        data = {"states": msgspec.to_builtins(statuses)}
+        self._send(Signal(t=now, kind=COLLECTOR_REPORT, node=self._node, source="agent", data=data))

@@ -1,0 +1,172 @@
+"""Coverage: from an agent's collectors and its heartbeats to what operators see."""
+
+import json
+
+import msgspec
+import pytest
+from click.testing import CliRunner
+
+from collectors.agent.collector_reports import REPEAT_SECONDS, CollectorReports
+from collectors.agent.supervisor import CollectorState
+from detectors.ledger.views import CouncilView, SiteStatus, read_leader_state
+from detectors.operators import commands
+from detectors.witness.fleet_coverage import FleetCoverage
+from detectors.witness.metrics import coverage_readings
+from detectors.witness.recent_state import RecentState
+from outrider.coverage import (
+    COLLECTOR_REPORT,
+    GAPS_MAX,
+    CollectorCondition,
+    CollectorStatus,
+    Coverage,
+    Gap,
+    collector_gaps,
+    summarize,
+)
+from outrider.fleet import Fleet, Node
+from outrider.signals import Signal
+from outrider.system.clock import ManualClock
+
+NAMES = ("kmsg", "nvml", "ports", "disks", "processes")
+
+
+class Site:
+    """Two nodes whose agents report to one witness."""
+
+    def __init__(self) -> None:
+        self.clock = ManualClock(1000.0)
+        self.recent = RecentState(Fleet(nodes=(Node(node="n1"), Node(node="n2"))), self.clock)
+        self.coverage = FleetCoverage(self.recent, self.clock)
+        self.states = {
+            node: {name: CollectorState(None, supported=True, success=True) for name in NAMES}
+            for node in ("n1", "n2")
+        }
+        self.sent: list[Signal] = []
+        self.agents = {
+            node: CollectorReports(node, states, self.sent.append)
+            for node, states in self.states.items()
+        }
+
+    def run(self, *nodes: str, seconds: float = 1.0) -> Coverage:
+        self.clock.advance(seconds)
+        known = len(self.sent)
+        for node in nodes:
+            self.recent.on_heartbeat(node)
+            self.agents[node].check(self.clock.monotonic())
+        for signal in self.sent[known:]:
+            self.coverage.on_report(signal)
+        return self.coverage.summary(CouncilView())
+
+
+def test_a_fleet_without_agents_is_blind_since_the_witness_started() -> None:
+    site = Site()
+    began = site.clock.wall()
+    coverage = site.run(seconds=45)
+    assert not coverage.is_complete
+    assert coverage.headline() == "0 of 2 nodes watched, 2 with blind spots"
+    assert [(gap.nodes, gap.since) for gap in coverage.gaps] == [("n[1-2]", round(began))]
+
+
+def test_a_broken_collector_is_blind_from_its_first_report_until_it_reads_again() -> None:
+    site = Site()
+    assert site.run("n1", "n2").is_complete
+    kmsg = site.states["n2"]["kmsg"]
+    kmsg.success = False
+    kmsg.reason = "no entries"
+    (first,) = site.run("n1", "n2").gaps
+    assert (first.kinds, first.nodes) == (("kernel_log",), "n2")
+    assert first.reason == "collector kmsg: no entries"
+    later = site.run("n1", "n2", seconds=2 * REPEAT_SECONDS)
+    assert later.gaps == (first,)
+    assert ("outrider_coverage_nodes", ("kernel_log", "blind"), 1.0) in coverage_readings(later)
+    kmsg.success = True
+    assert site.run("n1", "n2").is_complete
+
+
+def test_an_agent_reports_only_changes_and_not_before_its_first_readings() -> None:
+    site = Site()
+    site.states["n1"]["nvml"] = site.agents["n1"]._states["nvml"] = CollectorState(None)
+    site.run("n1")
+    assert site.sent == []
+    site.states["n1"]["nvml"].supported = False
+    for _ in range(5):
+        site.run("n1")
+    assert len(site.sent) == 1
+    site.agents["n1"].send_again()
+    site.run("n1")
+    assert len(site.sent) == 2
+
+
+def test_a_silent_node_is_blind_unless_it_is_out_of_service() -> None:
+    site = Site()
+    site.run("n1", "n2")
+    assert site.run("n1", seconds=30).blind_nodes == 1
+    council = read_leader_state(b'{"recovery": {"quarantined": {"n2": "incident"}}}')
+    coverage = site.coverage.summary(council)
+    assert (coverage.is_complete, coverage.watched_nodes) == (True, 1)
+
+
+def test_an_older_agent_or_a_malformed_report_leaves_the_collectors_unknown() -> None:
+    site = Site()
+    site.recent.on_heartbeat("n1")
+    site.coverage.on_report(Signal(t=0, kind=COLLECTOR_REPORT, node="n1", data={"states": 3}))
+    coverage = site.coverage.summary(CouncilView(), "n1")
+    assert coverage.is_complete
+    assert coverage.headline() == "1 of 1 node watched (heartbeats)"
+
+
+@pytest.mark.parametrize(
+    ("name", "state", "has_gpus", "is_blind"),
+    [
+        ("kmsg", "absent", False, True),
+        ("kmsg", "off", False, False),
+        ("nvml", "absent", True, True),
+        ("nvml", "absent", False, False),
+        ("nvml", "off", True, False),
+        ("nvml", "stuck", False, True),
+        ("ports", "absent", False, False),
+        ("ports", "broken", False, True),
+    ],
+)
+def test_only_a_source_that_should_be_there_is_a_blind_spot(
+    name: str, state: CollectorCondition, has_gpus: bool, is_blind: bool
+) -> None:
+    collectors = dict.fromkeys(NAMES, CollectorStatus("reads"))
+    collectors |= {"dcgm": CollectorStatus("absent"), name: CollectorStatus(state)}
+    assert [gap.is_blind for gap in collector_gaps(collectors, has_gpus=has_gpus)] == [is_blind]
+
+
+def test_the_summary_of_a_large_fleet_is_small() -> None:
+    coverage = summarize(
+        (f"node-{n}", (Gap(kinds=("gpus",), reason=f"reason {n % 50}", since=n),))
+        for n in range(12_500)
+    )
+    assert (coverage.blind_nodes, coverage.more_gaps) == (12_500, 50 - GAPS_MAX)
+    assert len(msgspec.json.encode(coverage)) < 10_000
+
+
+@pytest.mark.parametrize(
+    ("heard", "options", "status", "text"),
+    [
+        (("n1", "n2"), [], 0, "coverage: 2 of 2 nodes watched"),
+        (("n1",), [], 1, "blind: all signals on 1 node (n2)"),
+        ((), ["--wait", "5"], 0, "coverage: 0 of 2 nodes watched"),
+    ],
+)
+def test_the_exit_status_of_status_needs_coverage(
+    monkeypatch: pytest.MonkeyPatch,
+    heard: tuple[str, ...],
+    options: list[str],
+    status: int,
+    text: str,
+) -> None:
+    site = SiteStatus(mode="act", leader="w1", deliverer=True, coverage=Site().run(*heard))
+
+    class Client:
+        def get(self, _path: str) -> object:
+            return json.loads(msgspec.json.encode(site))
+
+    monkeypatch.setattr(commands, "_client", lambda _config: Client())
+    done = CliRunner().invoke(commands.status, options, standalone_mode=False)
+    assert done.return_value == status
+    assert text in done.output
