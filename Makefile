@@ -13,7 +13,7 @@ SEED ?= 7
 # compile the sources again.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: drill test test-pure test-core test-core-live test-core-recorded check docs sbom bench sim grafana chart tools env env-dev requirements clean
+.PHONY: drill test test-pure test-core test-core-live test-core-recorded record check docs sbom bench sim grafana chart tools env env-dev requirements clean
 
 drill: env
 	$(BIN)/outrider drill --fault $(FAULTS) --seed $(SEED)
@@ -37,6 +37,11 @@ test-core-live:
 	$(CORE_TESTS) tests/core
 test-core-recorded:
 	$(CORE_TESTS) tests/replay tests/inspect $(NOT_CORE:%=--ignore=tests/inspect/%.py)
+
+# Rewrite tests/recorded after an intended change of the core's decisions.
+record: env-dev
+	rm -f $(patsubst %,tests/recorded/%.json,replay simulator chaos)
+	OUTRIDER_TEST_RECORD=1 $(BIN)/python -m pytest tests/replay tests/simulate/test_recorded_decisions.py
 
 check: env-dev
 	$(BIN)/ruff check .

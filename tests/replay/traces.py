@@ -9,6 +9,9 @@ from detectors.replay.runner import Lines, Replay
 from detectors.replay.trace import read_header, read_signals
 from outrider.config.policy import Policy
 
+#: What the replays of the running test have decided.
+decisions: list[Any] = []
+
 
 def header(
     nodes: int = 5,
@@ -72,6 +75,7 @@ def run(
     for decision in replay.run(
         read_signals((json.dumps(one).encode() for one in ordered), fleet, "trace")
     ):
+        decisions.append(decision)
         shown.append(msgspec.to_builtins(lines.line(decision)))
     return shown
 
