@@ -204,6 +204,9 @@ class IncidentDetails(FaultDetails, kw_only=True, omit_defaults=True):
         approval: what an approval came to, where it did not release the actions.
         results: action -> outcome of the newest one.
         acknowledged, false_alarm: who said so.
+        unconfirmed: why the last count of its votes did not confirm it.
+        explained_by: the rule of `detectors.core.causality` by which it was merged into its cause.
+        explains: fault class that was merged into it -> by which rule.
     """
 
     short_of_spares: str | None = None
@@ -212,6 +215,9 @@ class IncidentDetails(FaultDetails, kw_only=True, omit_defaults=True):
     results: dict[str, str] | None = None
     acknowledged: str | None = None
     false_alarm: str | None = None
+    unconfirmed: str | None = None
+    explained_by: str | None = None
+    explains: dict[str, str] | None = None
 
 
 class ChangeDetails(IncidentDetails, kw_only=True, omit_defaults=True):

@@ -48,6 +48,7 @@ MOVED: Final = {
     for (old, new), names in _MOVES.items()
     for name in names.split()
 } | {
+    "detectors.core.consequences": "detectors.core.causality",
     "drills.cluster": "drills.harness",
     "drills.drill.slurm": "drills.harness.training.slurm_scheduler",
     "drills.drill.campaign.cluster": "drills.harness.training.campaign_cluster",

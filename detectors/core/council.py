@@ -2,24 +2,19 @@
 
 There is one incident for each cause: a suspicion that a known incident explains is merged into it,
 and so is an incident that turns out to be a consequence, whose cause then amends its recovery.
-
-Order the repair of a node (GPU reset, reboot) once it is out of service and its jobs have left.
-
-A repair ends all work on its node. So it is not ordered with the other actions of its incident: it
-waits until the scheduler has confirmed the quarantine or drain, and no known job has a rank there.
 """
 
 from typing import Any, NotRequired, TypedDict, get_args, get_type_hints
 
 import msgspec
 
-from detectors.core.consequences import OF_MANY, OF_NO_PROGRESS, OF_PORTS, OF_SILENCE, OF_STORAGE
 from detectors.core.incident_store import IncidentLifecycle, IncidentStore
 from detectors.core.quorum import Ballot, Quorum, VoteTable
 from detectors.core.recovery import Recovery, RecoveryState, is_commanded, is_pending
 from detectors.core.standstills import STANDING, StandingJob, Standstills
 from detectors.core.state import ClusterState, JobState
 from detectors.core.thresholds import HINDSIGHT, LIVE
+from outrider.catalogue import FAULTS
 from outrider.config.policy import Policy
 from outrider.fleet import Fleet
 from outrider.formats import check_format
@@ -55,12 +50,6 @@ RESTORED = float("-inf")
 #: An incident that no witness has voted on for this long is over, if collectors repeat what they
 #: see (every 300 s).
 UNVOTED_SECONDS = 660.0
-#: Faults of which collectors repeat the state.
-REPEATED = (
-    OF_PORTS
-    | OF_STORAGE
-    | frozenset({"switch.down", "job.straggler", "gpu.thermal", "node.reported"})
-)
 #: Kinds of operator commands, as signals with the source `operator` carry them.
 OPERATOR_KINDS = frozenset(get_args(get_type_hints(OperatorEvent)["kind"]))
 #: Version of the stored state. Version 1 had none, and other states of incidents. Version 2 had
@@ -308,7 +297,7 @@ class Council:
             if incident.state is State.SUSPECTED:
                 continue
             if (
-                incident.fault in OF_NO_PROGRESS
+                FAULTS[incident.fault].symptom == "stall"
                 and _has_progressed(view, incident)
                 and incident.keys[0] not in self.vote_table.ballots
                 and not self.store.restart_ordered(incident)
@@ -510,11 +499,12 @@ class Council:
         """
         if self.store.restart_ordered(incident) or incident.response == "drain":
             return None
-        if incident.fault in OF_SILENCE | OF_MANY and incident.nodes:
+        ends = FAULTS[incident.fault].ends
+        if "heartbeats" in ends and incident.nodes:
             is_heard = self.quorum.most_hear(incident.nodes, now)
             return "its nodes send heartbeats again" if is_heard else None
-        is_of_store = incident.fault == "monitor.blind" and incident.subject.server is not None
-        if (incident.fault in REPEATED or is_of_store) and now - since >= UNVOTED_SECONDS:
+        is_of_views = "views" in ends and incident.subject.witness is not None
+        if "readings" in ends and not is_of_views and now - since >= UNVOTED_SECONDS:
             return "no witness suspects it any longer"
         return None
 

@@ -9,7 +9,13 @@ from typing import Any
 
 import msgspec
 
-from detectors.core.consequences import OF_MANY, OF_THE_JOB, explains, explains_in_record, is_exit
+from detectors.core.causality import (
+    affects_many_nodes,
+    can_follow_from_job,
+    explains,
+    explains_in_record,
+    is_exit,
+)
 from detectors.core.quorum import Ballot, Quorum, Tally, VoteOutcome, VoteTable
 from detectors.core.recovery import Recovery
 from detectors.core.state import ClusterState, JobState
@@ -40,8 +46,6 @@ INCIDENTS_MAX = 4_000
 PAST_MAX = 4_000
 #: A node may be released so long before its agent sends the first heartbeat.
 RELEASED_EARLY_SECONDS = 30.0
-#: Faults that another incident of the same job may explain, on whatever node it is.
-EFFECTS_ON_JOB = OF_THE_JOB | {"job.snapshot_failed"}
 
 
 class OpenIndex:
@@ -67,7 +71,7 @@ class OpenIndex:
         if name not in self._numbers:
             self._numbers[name] = self._next
             self._next += 1
-            if incident.fault in OF_MANY:
+            if affects_many_nodes(incident):
                 self._of_many[name] = None
         known = self._nodes.get(name, [])
         if known != incident.nodes:
@@ -79,7 +83,7 @@ class OpenIndex:
         for job in incident.jobs.keys() - jobs:
             jobs.add(job)
             self._of_job.setdefault(job, {})[name] = None
-            if incident.fault in EFFECTS_ON_JOB or is_exit(incident):
+            if can_follow_from_job(incident):
                 self._effects_on_job.setdefault(job, {})[name] = None
 
     def remove(self, incident: Incident) -> None:
@@ -106,18 +110,18 @@ class OpenIndex:
         return list(self._of_job.get(job, ()))
 
     def causes(self, incident: Incident) -> list[str]:
-        """Return the incidents that may explain one (see `consequences.explains`), oldest first."""
+        """Return the incidents that may explain one (see `causality.explains`), oldest first."""
         found = dict(self._of_many)
         for node in incident.nodes:
             found |= self.on_node.get(node, {})
-        if incident.fault in EFFECTS_ON_JOB or is_exit(incident):
+        if can_follow_from_job(incident):
             for job in incident.jobs:
                 found |= self._of_job.get(job, {})
         return sorted(found, key=self._numbers.__getitem__)
 
     def effects(self, incident: Incident) -> list[str]:
         """Return the incidents that one may explain, oldest first."""
-        if incident.fault in OF_MANY:
+        if affects_many_nodes(incident):
             return list(self._numbers)
         found: dict[str, None] = {}
         for node in incident.nodes:
@@ -303,7 +307,7 @@ class IncidentStore:
             if (incident := self.of_key(key)) is not None and incident.keys[0] == key
         ]
 
-    def _explains(self, cause: Incident, effect: Incident) -> bool:
+    def _explains(self, cause: Incident, effect: Incident) -> str | None:
         return (explains_in_record if self.thresholds.counts_parts else explains)(cause, effect)
 
     def consequences_of(self, incident: Incident, vote: Vote | None) -> list[Incident]:
@@ -321,6 +325,10 @@ class IncidentStore:
 
     def merge(self, cause: Incident, incident: Incident) -> None:
         """Make an incident part of its cause, which gets its votes and evidence from now on."""
+        rule = self._explains(cause, incident) or "more_precise_finding"
+        incident.merged_into = cause.id
+        incident.details.explained_by = rule
+        cause.details.explains = {**(cause.details.explains or {}), incident.fault: rule}
         cause.keys += incident.keys
         for key in incident.keys:
             self.by_key[key] = cause.id
@@ -685,6 +693,7 @@ class IncidentLifecycle:
             self.store.merge(cause, incident)
             return []
         self.store.add(incident, now)
+        incident.details.unconfirmed = tally.unconfirmed
         decisions: list[Decision] = [incident.change(now, "suspected", response="watch")]
         if tally.outcome is VoteOutcome.CONFIRMED:
             decisions += self._confirm(incident, tally, now)
@@ -737,6 +746,7 @@ class IncidentLifecycle:
     def _suspected(self, incident: Incident, tally: Tally, now: float) -> list[Decision]:
         """Confirm or refute a suspected incident."""
         vote = tally.newest
+        incident.details.unconfirmed = tally.unconfirmed
         if vote is not None:
             self.store.refresh(incident, vote, tally)
         if tally.outcome is VoteOutcome.CONFIRMED:
@@ -785,7 +795,6 @@ class IncidentLifecycle:
         cause = self.store.cause_of(incident, tally.newest)
         if cause is not None:
             self.store.merge(cause, incident)
-            incident.merged_into = cause.id
             return self.store.close(incident, State.REFUTED, _consequence(cause), now)
         if tally.newest is not None:
             self.store.refresh(incident, tally.newest, tally)
@@ -797,7 +806,6 @@ class IncidentLifecycle:
         """Publish a confirmed incident, order its actions, and merge what it explains now."""
         consequences = self.store.consequences_of(incident, vote)
         for other in consequences:
-            other.merged_into = incident.id
             self.store.merge(incident, other)
         decisions = self.store.confirmed(incident, now)
         for other in consequences:

@@ -41,6 +41,21 @@ class VoteOutcome(StrEnum):
     REFUTED = "refuted"
 
 
+class Unconfirmed(StrEnum):
+    """Why a count of votes did not confirm a fault."""
+
+    NO_VOTES = "no_votes"
+    RETRACTED = "retracted"
+    NO_MAJORITY = "no_majority"
+    #: A witness receives heartbeats of the node that the others find silent.
+    VETOED = "vetoed"
+    #: Most witnesses still wait for more evidence, or for a time limit.
+    WITNESSES_UNSURE = "witnesses_unsure"
+    NO_SECOND_LAYER = "no_second_layer"
+    #: A witness without a vote is up, and still has time to veto.
+    VETO_POSSIBLE = "veto_possible"
+
+
 @dataclass(slots=True)
 class Ballot:
     """The newest vote of each witness on one key, with the time when the leader received it."""
@@ -72,6 +87,7 @@ class Tally:
     Attributes:
         votes: witness -> faulty, clear or abstain.
         newest: the vote that the incident is made from.
+        unconfirmed: why the outcome is not `CONFIRMED`.
         wait_until: count again then; None: no need.
         agreed: a majority names the same culprit and subject as `newest`.
     """
@@ -79,6 +95,7 @@ class Tally:
     outcome: VoteOutcome
     votes: dict[str, str]
     newest: Vote | None
+    unconfirmed: Unconfirmed | None = None
     wait_until: float | None = None
     agreed: bool = False
 
@@ -209,44 +226,35 @@ class Quorum:
         faulty = [vote for vote in live.values() if vote.verdict is Verdict.FAULTY]
         if not faulty:
             newest = max(live.values(), key=lambda vote: vote.t, default=None)
-            cleared = any(vote.verdict is Verdict.CLEAR for vote in live.values())
-            return Tally(VoteOutcome.REFUTED if cleared else VoteOutcome.NOTHING, opinions, newest)
-        newest = max(faulty, key=lambda vote: (vote.details.sure, len(vote.evidence), vote.t))
-        wait = None
-        if newest.details.silence or newest.details.silence_group:
-            wait = self._ask_views(ballot, newest, opinions, live, now)
-            # On one node, CLEAR means that a heartbeat came. On a group it only means that this
-            # witness delimits the group differently, so only views count there.
-            heard_by = (
-                self.witnesses
-                if newest.details.silence
-                else [witness for witness in self.witnesses if witness not in live]
+            if any(vote.verdict is Verdict.CLEAR for vote in live.values()):
+                return Tally(VoteOutcome.REFUTED, opinions, newest, Unconfirmed.RETRACTED)
+            return Tally(VoteOutcome.NOTHING, opinions, newest, Unconfirmed.NO_VOTES)
+        fullest = max(faulty, key=lambda vote: (vote.details.sure, len(vote.evidence), vote.t))
+        is_silence = fullest.details.silence or fullest.details.silence_group
+        veto_until = self._ask_views(ballot, fullest, opinions, live, now) if is_silence else None
+        # A minority decides nothing: it may be the smaller side of a network partition.
+        if len(faulty) < self.needed:
+            return Tally(VoteOutcome.NOTHING, opinions, fullest, Unconfirmed.NO_MAJORITY)
+        if is_silence and _is_vetoed(fullest, opinions, live):
+            return Tally(VoteOutcome.SUSPECTED, opinions, fullest, Unconfirmed.VETOED)
+        certain = [vote for vote in faulty if vote.details.sure]
+        if len(certain) < self.needed:
+            return Tally(VoteOutcome.SUSPECTED, opinions, fullest, Unconfirmed.WITNESSES_UNSURE)
+        if self.thresholds.needs_second_layer:
+            certain = list(filter(_has_enough_evidence, certain))
+        if len(certain) < self.needed:
+            return Tally(VoteOutcome.SUSPECTED, opinions, fullest, Unconfirmed.NO_SECOND_LAYER)
+        if veto_until is not None:
+            return Tally(
+                VoteOutcome.SUSPECTED, opinions, fullest, Unconfirmed.VETO_POSSIBLE, veto_until
             )
-            if any(opinions.get(witness) == Verdict.CLEAR for witness in heard_by):
-                return Tally(
-                    VoteOutcome.SUSPECTED if len(faulty) >= self.needed else VoteOutcome.NOTHING,
-                    opinions,
-                    newest,
-                )
-        certain = [
-            vote
+        chosen = self._majority(certain)
+        alike = sum(
+            vote.culprit == chosen.culprit
+            and vote.subject.names().keys() == chosen.subject.names().keys()
             for vote in faulty
-            if vote.details.sure
-            and (not self.thresholds.needs_second_layer or _has_enough_evidence(vote))
-        ]
-        if len(certain) >= self.needed and wait is None:
-            newest = self._majority(certain)
-            alike = sum(
-                1
-                for vote in faulty
-                if vote.culprit == newest.culprit
-                and vote.subject.names().keys() == newest.subject.names().keys()
-            )
-            return Tally(VoteOutcome.CONFIRMED, opinions, newest, agreed=alike >= self.needed)
-        if len(faulty) >= self.needed:
-            wait = wait if len(certain) >= self.needed else None
-            return Tally(VoteOutcome.SUSPECTED, opinions, newest, wait)
-        return Tally(VoteOutcome.NOTHING, opinions, newest)
+        )
+        return Tally(VoteOutcome.CONFIRMED, opinions, chosen, agreed=alike >= self.needed)
 
     def _majority(self, certain: list[Vote]) -> Vote:
         """Return the fullest vote whose response at least a majority asks for."""
@@ -282,6 +290,18 @@ class Quorum:
             elif self.is_up(witness, now) and now < ballot.opened + VETO_SECONDS:
                 wait = ballot.opened + VETO_SECONDS
         return wait
+
+
+def _is_vetoed(silence: Vote, opinions: dict[str, str], live: dict[str, Vote]) -> bool:
+    """Return whether a witness hears the nodes that a vote finds silent.
+
+    On one node, a vote of CLEAR means that a heartbeat came. On a group it only means that this
+    witness delimits the group differently, so only views count there.
+    """
+    return any(
+        opinion == Verdict.CLEAR and (silence.details.silence or witness not in live)
+        for witness, opinion in opinions.items()
+    )
 
 
 def _has_enough_evidence(vote: Vote) -> bool:

@@ -14,10 +14,11 @@ from detectors.core.action_limits import (
     Safety,
     SafetyState,
 )
-from detectors.core.consequences import is_exit
+from detectors.core.causality import is_exit
 from detectors.core.crash_loops import FailureCount
 from detectors.core.recent_snapshots import RecentSnapshots
 from detectors.core.state import JOBS_MAX, ClusterState, JobState
+from outrider.catalogue import FAULTS
 from outrider.config.policy import Policy
 from outrider.fleet import Fleet
 from outrider.incidents import (
@@ -41,22 +42,6 @@ from outrider.incidents import (
 )
 from outrider.protocol.wire import ReplayPlan
 
-#: Faults after which the job's present state must not be saved: the last good snapshot is used.
-POISONED = frozenset(
-    {
-        "job.loss_nan",
-        "job.bad_batch",
-        "job.resume_mismatch",
-        "gpu.sdc",
-        "storage.hang",
-        "storage.full",
-        "job.snapshot_failed",
-    }
-)
-#: Pages that come with a snapshot, because the job may not survive.
-SAVE_AND_PAGE = frozenset({"job.hang", "job.loss_stagnant", "switch.down", "domain.lost"})
-#: Faults that end all ranks of a host.
-LOSES_HOST = frozenset({"node.lost", "node.hung", "node.panic", "node.reboot"})
 #: A job that starts on a node so long after it was taken out did not start there by chance: the
 #: scheduler has received the order by then.
 GIVEN_BACK_SECONDS = 180.0
@@ -273,12 +258,13 @@ def plan_actions(
     snapshots = (_snapshot(one, (incident, *earlier)) for one in jobs if one.name not in saved)
     plan: list[PlannedAction] = []
     response = incident.response
+    state_after = FAULTS[incident.fault].training_state
     if incident.fault == "domain.lost" and response == "restart" and not taken_out(incident):
         response = "page"  # also where the site's policy asks for a restart: no job was lost
     match response:
         case "restart":
             restarted = [state for state in jobs if state.name in restarts]
-            if incident.fault not in POISONED and incident.details.replay is None:
+            if state_after != "corrupted" and incident.details.replay is None:
                 plan += snapshots
             plan += [_on_node("quarantine", node, cluster) for node in taken_out(incident)]
             plan += [_restart(state, restarts[state.name]) for state in restarted]
@@ -290,7 +276,7 @@ def plan_actions(
                 plan.append(_page(incident))
         case "page":
             plan.append(_page(incident))
-            if incident.fault in SAVE_AND_PAGE:
+            if state_after == "at_risk":
                 plan += snapshots
             if incident.fault == "agent.lost":
                 plan += [
@@ -309,7 +295,7 @@ def dead_ranks(incident: Incident, state: JobState) -> set[int]:
     """Return the ranks of a job that can no longer save their state."""
     reported = (incident.details.dead_ranks or {}).get(state.name, ())
     lost: set[int] = set()
-    if incident.fault in LOSES_HOST:
+    if FAULTS[incident.fault].loses_host:
         lost = {rank for node in incident.nodes for rank in state.node_ranks.get(node, ())}
     return {*reported, *lost, *state.exits}
 
@@ -695,7 +681,7 @@ class Recovery:
                 continue
             rule = "previous" if limit and count.failures > limit else "newest"
             # An error of the storage that a rank printed does not spoil its state.
-            if incident.fault in POISONED and (
+            if FAULTS[incident.fault].training_state == "corrupted" and (
                 incident.fault == "job.loss_nan" or not is_exit(incident)
             ):
                 rule = "last_good"

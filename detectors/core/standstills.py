@@ -14,11 +14,12 @@ from typing import Final
 
 import msgspec
 
-from detectors.core.consequences import OF_NO_PROGRESS, is_exit
+from detectors.core.causality import is_exit
 from detectors.core.incident_store import IncidentLifecycle
 from detectors.core.job_stops import pause_seconds
 from detectors.core.recovery import NewestRestart
 from detectors.core.state import JobState
+from outrider.catalogue.faults import with_symptom
 from outrider.incidents import (
     CONFIRMED,
     NEEDS_APPROVAL,
@@ -36,13 +37,8 @@ from outrider.standstill_text import refusal_kind, restart_advice
 
 STANDING: Final = "job.standing"
 #: Faults of a job that does not run.
-OF_A_STOP: Final = OF_NO_PROGRESS | {
-    "job.rank_exit",
-    "job.app_error",
-    "job.oom",
-    "job.start_failed",
-    STANDING,
-}
+STOP_FAULTS: Final = with_symptom("stall", "exit", "stop")
+STALL_FAULTS: Final = with_symptom("stall")
 #: Views that arrive within this time of an incident's end may be older than what ended it.
 VIEW_LAG_SECONDS: Final = 1.0
 #: How long the cause of a failed rank may take to be confirmed: the life of a vote.
@@ -313,10 +309,10 @@ class Standstills:
             and incident.response in ("page", "drain", "restart")
             and (
                 incident.asked == "restart"
-                or incident.fault in OF_A_STOP
+                or incident.fault in STOP_FAULTS
                 or is_exit(incident)
                 or any(
-                    key.partition("|")[0] in OF_A_STOP and of_job in key for key in incident.keys
+                    key.partition("|")[0] in STOP_FAULTS and of_job in key for key in incident.keys
                 )
             )
         ]
@@ -325,7 +321,7 @@ class Standstills:
 
     def _hang_keys(self, state: JobState) -> list[str]:
         subject = Subject(job=state.name)
-        return [f"{fault}|{subject}|{state.incarnation}" for fault in sorted(OF_NO_PROGRESS)]
+        return [f"{fault}|{subject}|{state.incarnation}" for fault in sorted(STALL_FAULTS)]
 
     def _patience(self, stop: JobStop) -> float:
         """Return how long a job may go without a confirmed incident: its cause may be mended."""
@@ -387,7 +383,7 @@ class Standstills:
             if is_open and not holds and refused.startswith((NEEDS_APPROVAL, "maintenance")):
                 advice = restart_advice(state.name, restart.incident, refused)
             return _Obstacle(refusal_kind(refused), f"Its restart was refused ({refused})", advice)
-        if incident is not None and incident.fault in OF_NO_PROGRESS and incident.asked == "page":
+        if incident is not None and incident.fault in STALL_FAULTS and incident.asked == "page":
             why = "Outrider waits for the limit of its phase before a restart: it may only be slow"
             return _Obstacle("waiting", why, advice)
         why = "No open incident asks for a restart"

@@ -12,7 +12,7 @@ from typing import Final, cast
 
 import msgspec
 
-from detectors.core.consequences import OF_PORTS
+from detectors.core.causality import PORT_FAULTS
 from detectors.inspect.context import Context
 from detectors.inspect.findings import (
     EVIDENCE_MAX,
@@ -273,7 +273,7 @@ def one_by_device(found: list[Finding]) -> list[Finding]:
 
     Healed faults of a device are left out next to open ones.
     """
-    ports = [one for one in found if one.fault in OF_PORTS]
+    ports = [one for one in found if one.fault in PORT_FAULTS]
     shown: list[Finding] = []
     for one in found:
         others = [other for other in ports if other is not one and _same_device(one, other)]

@@ -29,6 +29,32 @@ Repair = Literal[
 ]
 Severity = Literal["info", "warning", "critical"]
 Strength = Literal["decisive", "strong", "weak"]
+#: How a fault shows itself, where other faults can have that effect. Of a job: a rank's `exit`, a
+#: `stall`, `slowness`, a `stop` whose cause is known, a `failed_snapshot`. Of a node: the `silence`
+#: of its heartbeats, a `short_silence` while it works, `instability`, a bad `port`, bad `storage`.
+Symptom = Literal[
+    "exit",
+    "stall",
+    "slowness",
+    "stop",
+    "failed_snapshot",
+    "silence",
+    "short_silence",
+    "instability",
+    "port",
+    "storage",
+    "other",
+]
+#: What a fault can cause beyond the stop of its jobs: `silence`, `instability` or `slowness` of its
+#: node, a `crash` of it if the response is a restart, or faults of `other_gpus` or `other_nodes`.
+Effect = Literal["silence", "crash", "instability", "slowness", "other_gpus", "other_nodes"]
+#: What ends an incident that no witness retracts, for example after a restart of the witnesses:
+#: `heartbeats` of its nodes, `readings` that collectors repeat and that no longer show it, the
+#: `views` of the witnesses, `progress` of its job, the `job_end`, or only an `operator`.
+Ending = Literal["heartbeats", "readings", "views", "progress", "job_end", "operator"]
+#: The training state of the affected jobs: `intact`; `at_risk`, so that a page comes with a
+#: snapshot; or `corrupted`, so that it is not saved and the job resumes from before the fault.
+TrainingState = Literal["intact", "at_risk", "corrupted"]
 
 #: Responses, from the one with the fewest effects to the one with the most.
 RESPONSES: Final[tuple[Response, ...]] = get_args(Response)
@@ -40,6 +66,10 @@ class FaultClass:
 
     Attributes:
         decisive: whether one clear signal confirms the fault, without evidence from another layer.
+        depth: 0 to 9. On the same node or job, a deeper fault explains a shallower one. From 5 on
+            a fault can stop a job.
+        symptom, explains, ends, training_state: see their types.
+        loses_host: whether it ends all processes of its node.
         proof: what confirms it, where `decisive` does not say that.
         other_responses: when the response is another one than `response`.
         witnesses: kinds of signals that indicate the fault, and how strongly: `decisive` (alone
@@ -59,6 +89,12 @@ class FaultClass:
     repair: Repair
     severity: Severity
     decisive: bool
+    depth: int
+    symptom: Symptom
+    explains: tuple[Effect, ...]
+    ends: tuple[Ending, ...]
+    training_state: TrainingState
+    loses_host: bool
     summary: str
     meaning: str = ""
     proof: str = ""
@@ -86,6 +122,11 @@ def _frozen(entry: JsonObject) -> JsonObject:
 
 
 FAULTS: Final[dict[str, FaultClass]] = _load()
+
+
+def with_symptom(*symptoms: Symptom) -> frozenset[str]:
+    """Return the names of the fault classes that show themselves in one of these ways."""
+    return frozenset(key for key, entry in FAULTS.items() if entry.symptom in symptoms)
 
 
 def fault(key: str) -> FaultClass:

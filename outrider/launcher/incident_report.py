@@ -11,6 +11,7 @@ from urllib.parse import urlsplit
 
 import msgspec
 
+from outrider.catalogue.faults import with_symptom
 from outrider.config.security import SecuritySection
 from outrider.config.site import read_config
 from outrider.config.witness import WitnessSection
@@ -19,7 +20,7 @@ from outrider.protocol.wire import UNREADABLE
 
 POLL_SECONDS: Final = 1.0
 #: Faults after which the ranks' stacks are compared.
-HANGS: Final = frozenset({"job.hang", "job.dataloader_stall", "job.desync", "storage.hang"})
+HANGS: Final = with_symptom("stall") | {"storage.hang"}
 _ENDED: Final = frozenset({"resolved", "refuted"})
 
 

@@ -11,7 +11,7 @@ from typing import Final, cast
 
 import msgspec
 
-from detectors.core.consequences import OF_PORTS, SAME_GPU_SECONDS
+from detectors.core.causality import PORT_FAULTS, SAME_GPU_SECONDS
 from detectors.core.thresholds import HISTORY
 from detectors.inspect.context import Context
 from detectors.inspect.findings import EVIDENCE_MAX
@@ -208,7 +208,7 @@ def _goes_on(known: PastIncident, new: PastIncident) -> bool:
     """Return whether an incident is more of an earlier one."""
     if new.t - known.last_t > QUIET_SECONDS or "node.reboot" in (known.fault, new.fault):
         return False
-    if known.fault in OF_PORTS and new.fault in OF_PORTS:
+    if known.fault in PORT_FAULTS and new.fault in PORT_FAULTS:
         nics = {known.subject.nic, new.subject.nic}
         return len(nics) == 1 or (None in nics and abs(new.t - known.t) <= ONSET_SECONDS)
     if known.subject != new.subject:
