@@ -14,6 +14,8 @@ from outrider.signals import Subject
 
 State = Literal["open", "resolved"]
 
+#: Culprits that are parts of machines.
+MACHINE_PARTS: Final = frozenset({"gpu", "node", "link", "nic", "switch"})
 #: Evidence lines kept for one finding, also if a flood of a million lines supports it.
 EVIDENCE_MAX: Final = 20
 #: Characters kept of one evidence line.

@@ -98,6 +98,8 @@ RESULTS: Final = frozenset(
 FRAMES: Final = frozenset(
     {"saving_frame", "starting_frame", "connecting_frame", "waiting_frame", "chained_frame"}
 )
+#: Kinds in which a launcher reports an exit.
+EXITS: Final = ("elastic_exit", "task_exit")
 #: Kinds after which a rank is dead: one late step line does not prove that the job lives.
 FATAL: Final = frozenset(
     {

@@ -4,13 +4,14 @@ from bisect import bisect_left
 from collections import Counter
 from typing import Final
 
+from detectors.inspect.context import Context
 from detectors.inspect.sources import Source
 from detectors.inspect.train_log.records import FRAMES, Episode, LogRecord, TrainingLog
 
 _OF_TRACEBACKS: Final = FRAMES | {"exception", "cause", "teardown", "peer_reset", "peer_connect"}
 
 
-def drop_stray_errors(log: TrainingLog) -> None:
+def drop_stray_errors(log: TrainingLog, context: Context) -> None:
     """Remove such tracebacks from the episodes, unless they show a failed save or part."""
     if not any(log.strays.values()):
         return
@@ -22,8 +23,11 @@ def drop_stray_errors(log: TrainingLog) -> None:
     for episode in (one for one in log.episodes if _is_survived(one, log)):
         for source in log.sources:
             _excuse(episode, source, log.strays.get(source.file, []))
-        dropped = (one.what for one in episode.records if one.line in excused[one.file])
-        episode.counts -= Counter(dropped)
+        dropped = [one for one in episode.records if one.line in excused[one.file]]
+        if dropped:
+            place = dropped[0].evidence().place
+            context.explain(f"the traceback at {place} is dropped: it did not end its process")
+        episode.counts -= Counter(one.what for one in dropped)
         episode.records = kept(episode.records)
     log.unread = kept(log.unread)
     log.episodes = [one for one in log.episodes if one.records]

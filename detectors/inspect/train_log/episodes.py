@@ -1,0 +1,490 @@
+"""Find the cause of one episode of trouble: one finding, however many ranks report it.
+
+The questions are, in this order: was the stop asked for; did the job survive it; does the kernel
+explain it; does a rank name a cause; did a collective wait for one rank; did the transport break.
+
+The chain of causes in a log has no live counterpart: live, the same facts arrive as signals with
+their own times.
+"""
+
+import re
+from collections import defaultdict
+from dataclasses import replace
+from typing import Final
+
+from detectors.inspect.context import Context
+from detectors.inspect.findings import MACHINE_PARTS, Finding, finding
+from detectors.inspect.train_log.causes import (
+    LATE_SECONDS,
+    cause_finding,
+    entry_finding,
+    exit_code,
+    first_cause,
+    independent_error,
+    is_before,
+    is_crash,
+    is_root,
+    outcome_finding,
+    own_words,
+    place,
+    start_finding,
+    tier,
+    with_last_words,
+)
+from detectors.inspect.train_log.collectives import (
+    NETWORK_KINDS,
+    complaints,
+    find_hang,
+    find_network_fault,
+    find_recovered_errors,
+)
+from detectors.inspect.train_log.machine_faults import with_victims
+from detectors.inspect.train_log.planned_stops import find_planned_stop
+from detectors.inspect.train_log.records import (
+    EXITS,
+    Episode,
+    LogRecord,
+    TrainingLog,
+)
+from detectors.inspect.train_log.trouble import (
+    ends_its_process,
+    has_continued,
+    is_failed_save,
+    is_trouble,
+)
+
+_WAITS: Final = frozenset(
+    {
+        "watchdog_timeout",
+        "watchdog_status",
+        "watchdog_blocking_wait",
+        "desync_timeout",
+        "gloo_timeout",
+        "barrier_timeout",
+    }
+)
+_HARD_NETWORK: Final = frozenset({"ib_completion", "peer_closed", "peer_reset", "gloo_closed"})
+#: NCCL's result if a socket, a device or shared memory cannot be set up.
+_SYSTEM_ERROR: Final = ("system", "SystemError")
+_CUDA_ERROR: Final = "nccl_met_cuda_error"
+_HIP_ERROR: Final = "rccl_met_hip_error"
+_OF_AMD: Final = re.compile(r"(?i:rccl|rocm)|hipify|/hip/")
+#: NCCL's result if a call of CUDA failed.
+_OF_CUDA: Final = ("cuda", "UnhandledCudaError")
+#: Seconds that a loader keeps its job waiting, from which it is a stall and no slow batch, where
+#: nothing else is wrong.
+STALL_SECONDS: Final = 120.0
+#: Words by which an error says that another process failed first.
+_PEER_FAILURE_PATTERN: Final = re.compile(
+    r"[Rr]emote|by peer|Broken pipe|ChildFailed|SignalException|aborted"
+)
+#: How Python prints a warning.
+_WARNING: Final = re.compile(r":\d{1,7}: \w{0,60}Warning: ")
+_ASK_NCCL: Final = "Run the job with NCCL_DEBUG=INFO, so that NCCL prints its reason."
+
+
+def explain_episode(
+    episode: Episode, log: TrainingLog, context: Context, host_faults: list[Finding]
+) -> list[Finding]:
+    """Return a finding for each independent cause of an episode.
+
+    Args:
+        host_faults: what the kernel reports about the job's processes, such as an OOM kill.
+    """
+    trouble = [record for record in episode.records if is_trouble(record)]
+    found = _analyze_episode(episode, trouble, log, context, host_faults)
+    return [] if found is None else _by_cause(found, episode, log, context)
+
+
+def _analyze_episode(
+    episode: Episode,
+    trouble: list[LogRecord],
+    log: TrainingLog,
+    context: Context,
+    host: list[Finding],
+) -> Finding | None:
+    causes = [one for one in trouble if tier(one) > 0]
+    if planned := find_planned_stop(episode, causes, trouble, log, context):
+        unsaved = [one for one in causes if is_failed_save(one)]
+        return cause_finding(first_cause(unsaved), episode, log, context) if unsaved else planned
+    if not trouble:
+        return None
+    if set(episode.counts) == {"store_lost", "rendezvous_end"}:
+        why = "No rank failed. The launcher that hosts the store ended before the others."
+        lines = [one.evidence() for one in episode.of("rendezvous_end")]
+        return finding("job.planned_stop", context.job_subject, why, evidence=lines)
+    if has_continued(episode):
+        return _survived(episode, trouble, log, context)
+    if host:
+        return with_victims(max(host, key=lambda one: one.severity), [episode], log, context)
+    found = _find_fatal_cause(episode, trouble, causes, log, context)
+    return _by_setup(found, episode, log, context) or (
+        found and _with_reason(found, episode, context)
+    )
+
+
+def _is_of_a_line(found: Finding, context: Context) -> bool:
+    """Return whether the entry of one line explains a finding."""
+    entry = context.messages.named(found.data.message) if found.data.message else None
+    return entry is not None and entry.log != "outcome"
+
+
+def _by_setup(
+    found: Finding | None, episode: Episode, log: TrainingLog, context: Context
+) -> Finding | None:
+    """Return what a message means before any step, unless the log shows a cause or a part."""
+    entries = [
+        (one, entry)
+        for one in episode.records
+        if (entry := one.record.entry) is not None and entry.before_steps
+    ]
+    if not entries or log.figures.has_steps():
+        return None
+    if found is not None and not found.is_vague:
+        is_open = found.culprit == "none" and found.fault != "job.hang"
+        is_of_start = found.fault == "job.start_failed" and not _is_of_a_line(found, context)
+        if not (is_open or is_of_start):
+            return None
+    one, entry = min(entries, key=lambda each: each[1].is_general)
+    if found is not None and _is_own_failure(found) and is_before(_first(found, episode), one):
+        return None  # the others wait in vain for a rank that has failed
+    lines = [other.evidence() for other, same in entries if same is entry]
+    return entry_finding(one, entry, place(one, episode, log, context), lines)
+
+
+def _is_own_failure(found: Finding) -> bool:
+    """Return whether a rank has met an error of its program, its hardware or its storage."""
+    if found.fault.startswith(("link.", "nic.")):
+        return not found.is_vague
+    is_own = found.fault.startswith(("job.app_error", "gpu.", "storage."))
+    return is_own and bool(found.data.message)
+
+
+def _with_reason(found: Finding, episode: Episode, context: Context) -> Finding:
+    """Put NCCL's own reason first, where no entry knows it and the finding names no cause."""
+    has_entry = _is_of_a_line(found, context)
+    if not (found.is_vague or (found.fault == "job.start_failed" and not has_entry)):
+        return found
+    reasons = _first_warnings(episode) + episode.of("reason")
+    if not reasons:
+        is_of_nccl = any(
+            not _PEER_FAILURE_PATTERN.search(one.record.text) for one in episode.of("nccl_error")
+        )
+        is_asked = has_entry or found.data.message in (_CUDA_ERROR, _HIP_ERROR)
+        needs_log = is_of_nccl and found.fault == "job.rank_exit" and not is_asked
+        return replace(found, next_steps=(_ASK_NCCL, *found.next_steps)) if needs_log else found
+    reason = reasons[0]
+    # PyTorch prints NCCL's reason below its own exception, which says nothing more.
+    first = _first(found, episode)
+    is_wrapper = first.what == "exception" and "NCCL error" in first.record.text
+    evidence = tuple(dict.fromkeys((reason.evidence(), *found.evidence)))
+    if has_entry and not is_wrapper:
+        said = f"{found.explanation} Before that, NCCL warned: {own_words(reason)}."
+        is_earlier = is_before(reason, first)
+        return replace(found, explanation=said, evidence=evidence) if is_earlier else found
+    headline = "NCCL gives a reason that Outrider does not know"
+    unknown = finding(
+        found.fault if is_wrapper or found.fault == "job.start_failed" else "job.rank_exit",
+        found.subject,
+        f"{headline}. Its own words: {own_words(reason)}.",
+        evidence=evidence,
+        culprit="none",
+        response="page",
+        repair="investigate",
+        layers=found.layers,
+        decisive=False,
+        next_steps=("Look that message up; NCCL_DEBUG=INFO shows what led to it.",),
+    )
+    return replace(unknown, headline=headline)
+
+
+def _first_warnings(episode: Episode) -> list[LogRecord]:
+    """Return NCCL's unknown warnings, except those after a known failure of their process."""
+    failed = set()
+    first = []
+    for one in episode.of("nccl_warn", "peer_connect", *_HARD_NETWORK):
+        process = (one.file, one.record.node, one.record.pid, one.record.rank)
+        if one.what != "nccl_warn":
+            failed.add(process)
+        elif process not in failed:
+            first.append(one)
+    return first
+
+
+def _first(found: Finding, episode: Episode) -> LogRecord:
+    """Return the record that a finding quotes first."""
+    quoted = (one for one in episode.records if one.evidence() in found.evidence[:1])
+    return next(quoted, episode.records[0])
+
+
+def _by_cause(
+    found: Finding, episode: Episode, log: TrainingLog, context: Context
+) -> list[Finding]:
+    """Split the finding about an episode in which ranks failed for independent reasons.
+
+    Only a rank's first trouble counts. Ranks with one kind of error are one finding, except for
+    broken GPUs that are known to be in different machines.
+    """
+    firsts: dict[int, LogRecord] = {}
+    for one in episode.records:
+        if one.record.rank is not None and one.what != "nccl_warn" and is_trouble(one):
+            firsts.setdefault(one.record.rank, one)
+    groups: dict[tuple[str, str | None], list[LogRecord]] = defaultdict(list)
+    for one in firsts.values():
+        if kind := independent_error(one):
+            node = place(one, episode, log, context).node if kind == "ecc" else None
+            groups[kind, node].append(one)
+    causes = [first_cause(group) for group in groups.values()]
+    main = next((one for one in causes if one.evidence() in found.evidence[:1]), None)
+    if main is None or len(causes) == 1 or has_continued(episode):
+        return [found]
+    owner = {
+        one.record.rank: cause
+        for cause, group in zip(causes, groups.values(), strict=True)
+        for one in group
+    }
+    split = []
+    for cause in sorted(causes, key=lambda one: one is not main):
+        own = [one for one in episode.records if owner.get(one.record.rank, main) is cause]
+        split.append(cause_finding(cause, replace(episode, records=own), log, context))
+    return split
+
+
+def _survived(
+    episode: Episode, trouble: list[LogRecord], log: TrainingLog, context: Context
+) -> Finding | None:
+    """Return findings about trouble after which the job went on.
+
+    A link may need a look, all else is only recorded.
+    """
+    network = find_recovered_errors(episode, log, context)
+    if network:
+        return network[0]
+    causes = [one for one in trouble if tier(one) > 1]
+    if not causes:
+        return None
+    cause = cause_finding(first_cause(causes), episode, log, context)
+    why = f"{cause.explanation} The job went on all the same."
+    if cause.fault in ("storage.full", "job.snapshot_failed"):  # the next save fails too
+        return replace(cause, response="page", explanation=why)
+    if ends_its_process(first_cause(causes)) and log.ends_soon_after(episode):
+        late = "No process survives that, so the last steps were printed late or by another one."
+        return replace(cause, explanation=f"{cause.explanation} {late}")
+    if (
+        cause.culprit in MACHINE_PARTS
+        and cause.fault.startswith("gpu.")
+        and cause.fault != "gpu.missing"
+    ):
+        return replace(cause, response="page", explanation=why)  # it needs a reset all the same
+    if cause.is_vague or cause.fault == "gpu.missing":  # libraries try things, and log errors
+        why = "A rank printed an error, and the job went on."
+        return replace(cause, response="ignore", state="resolved", explanation=why)
+    is_noise = log.has_ended_well() or all(_WARNING.search(one.record.text) for one in causes)
+    if (is_noise or episode.is_of_preparation()) and cause.culprit not in (
+        *MACHINE_PARTS,
+        "storage",
+    ):
+        return replace(cause, response="ignore", state="resolved", explanation=why)
+    return replace(cause, response="watch", state="resolved", explanation=why)
+
+
+def _find_fatal_cause(
+    episode: Episode,
+    trouble: list[LogRecord],
+    causes: list[LogRecord],
+    log: TrainingLog,
+    context: Context,
+) -> Finding | None:
+    """Return a finding about what ended the job.
+
+    First a cause that a rank names, then a collective that one rank missed, then the transport.
+    """
+    waits = [one for one in trouble if one.what in _WAITS]
+    sure = [one for one in causes if tier(one) == 2]
+    strong = [one for one in causes if tier(one) == 2 or is_crash(one)]
+    roots = [one for one in strong if is_root(one, waits, episode, log, context)]
+    network = [one for one in trouble if one.what in _HARD_NETWORK]
+    if roots:
+        cause = first_cause(roots)
+        if (
+            not network
+            or is_before(cause, network[0])
+            or _is_unordered(cause, network[0])
+            or _is_blamed(cause, network[0], episode, log, context)
+        ):
+            return cause_finding(cause, episode, log, context)
+        later = [one for one in roots if _is_blamed(one, network[0], episode, log, context)]
+        if later:
+            return cause_finding(first_cause(later), episode, log, context)
+    hang = find_hang(episode, log, context)
+    transport = (
+        find_network_fault(episode, log, context)
+        if any(one.what in NETWORK_KINDS for one in trouble)
+        else None
+    )
+    broken = transport is not None and transport.fault not in ("job.rank_exit", "node.lost")
+    if hang is not None and not (broken and hang.fault == "job.hang" and hang.subject.rank is None):
+        return hang
+    # The launcher names the process to which the others lost their connection.
+    signalled = [one for one in causes if exit_code(one) in (-9, 137) or is_crash(one)]
+    if transport is not None and transport.fault == "job.rank_exit" and signalled and not sure:
+        return cause_finding(first_cause(signalled), episode, log, context)
+    if transport is not None and (broken or not sure):
+        return transport
+    # A launcher's report of exit code 1 says less than the error before it.
+    is_plain_exit = not sure and all(exit_code(one) == 1 for one in causes)
+    if is_plain_exit and (setup := _failed_setup(episode, log, context)):
+        return setup
+    of_cuda = [one.evidence() for one in episode.of("nccl_error") if one.details.code in _OF_CUDA]
+    if is_plain_exit and of_cuda and transport is None:
+        return outcome_finding(_runtime_error(episode), context.job_subject, of_cuda, context)
+    if sure or causes:
+        return cause_finding(first_cause(sure or causes), episode, log, context)
+    if transport is not None:
+        return transport
+    return _stall(episode, log, context) or _teardown_only(episode, trouble, log, context)
+
+
+def _runtime_error(episode: Episode) -> str:
+    """Return the outcome for an `unhandled cuda error`; RCCL uses these words for HIP, too."""
+    said = episode.of("nccl_error", "nccl_warn")
+    return _HIP_ERROR if any(_OF_AMD.search(one.record.text) for one in said) else _CUDA_ERROR
+
+
+def _is_unordered(one: LogRecord, other: LogRecord) -> bool:
+    """Return whether nothing shows which of two records came first."""
+    return one.file != other.file and None in (one.stamp, other.stamp)
+
+
+def _failed_setup(episode: Episode, log: TrainingLog, context: Context) -> Finding | None:
+    """Find a job without any step whose transport could not be set up, or was used wrongly."""
+    for one in episode.of("nccl_error"):
+        if str(one.details.code).startswith("Invalid"):
+            lines = [one.evidence()]
+            return outcome_finding("nccl_refused_call", context.job_subject, lines, context)
+    failed = episode.of(
+        "ib_call", "peer_connect", "store_unreachable", "store_timeout", "init_store_error"
+    )
+    if episode.of("starting_frame", "connecting_frame"):
+        failed += episode.of("nccl_error", "exception", "store_lost")
+    elif not episode.of("teardown"):
+        failed += [one for one in episode.of("nccl_error") if one.details.code in _SYSTEM_ERROR]
+        failed += [one for one in episode.of("nccl_error") if _is_internal_of_setup(one, episode)]
+    if not failed or log.figures.has_steps():
+        return None
+    evidence = [one.evidence() for one in failed[:8]]
+    of_nccl = episode.of("nccl_error")
+    if failed[0].what == "nccl_error" or (of_nccl and failed[0].what == "exception"):
+        said = f" Its own words: {own_words(of_nccl[0])}."
+        is_of_cuda = of_nccl[0].details.code in _OF_CUDA
+        name = _runtime_error(episode) if is_of_cuda else "nccl_failed_without_reason"
+        return outcome_finding(name, context.job_subject, evidence, context, said)
+    return start_finding(failed[0], context.job_subject, evidence, context)
+
+
+def _is_internal_of_setup(one: LogRecord, episode: Episode) -> bool:
+    """Return whether NCCL has met an internal error, and gives no reason such as a lost peer."""
+    is_of_test = "NCCL failure " in one.record.text
+    return one.details.code == "internal" and (is_of_test or not episode.of("nccl_warn"))
+
+
+def _is_blamed(
+    cause: LogRecord, first: LogRecord, episode: Episode, log: TrainingLog, context: Context
+) -> bool:
+    """Return whether a cause is on the node that the others complain about.
+
+    It was only printed late.
+    """
+    where = place(cause, episode, log, context).node
+    if where is None or (
+        cause.stamp is not None
+        and first.stamp is not None
+        and cause.stamp - first.stamp > LATE_SECONDS
+    ):
+        return False
+    named = [one for one in complaints(episode, log, context) if one.remote]
+    return bool(named) and sum(one.remote == where for one in named) * 2 > len(named)
+
+
+def _stall(episode: Episode, log: TrainingLog, context: Context) -> Finding | None:
+    """Find data loaders that keep the job waiting, if there is no other fault."""
+    stalls = episode.of("loader_stall")
+    if not stalls or max(one.details.seconds or 0.0 for one in stalls) < STALL_SECONDS:
+        return None
+    ranks = sorted({one.record.rank for one in stalls if one.record.rank is not None})
+    subject = context.rank_subject(ranks[0] if len(ranks) == 1 else None)
+    nodes = {context.ranks[rank][0] for rank in ranks if rank in context.ranks}
+    several = len(ranks) > 1 and len(nodes) != 1
+    return finding(
+        "job.dataloader_stall",
+        subject,
+        "Data do not arrive"
+        + (" on several nodes: what they share is the storage." if several else " at this rank."),
+        evidence=[one.evidence() for one in stalls],
+        culprit="storage" if several else "data",
+        repair="fix_storage" if several else "fix_data",
+    )
+
+
+def _teardown_only(
+    episode: Episode, trouble: list[LogRecord], log: TrainingLog, context: Context
+) -> Finding | None:
+    """Analyze a log that has only consequences."""
+    fatal = [
+        one
+        for one in trouble
+        if one.what
+        in (
+            "teardown",
+            "nccl_error",
+            "store_lost",
+            "store_unreachable",
+            "init_store_error",
+            "exception",
+            "monitor_timeout",
+            "abort",
+        )
+    ]
+    aborts = [one for one in trouble if one.what in EXITS and exit_code(one) in (-6, 134)]
+    if all(one.details.type == "ChildFailedError" for one in fatal):
+        fatal = aborts + fatal
+    fatal = fatal or [one for one in trouble if one.what == "ib_completion"]
+    if not fatal:
+        return None
+    first = fatal[0]
+    evidence = [one.evidence() for one in fatal[:8]]
+    # A launcher that cannot close its rendezvous has lost the store before its own exception.
+    is_of_store = any(
+        one.order < first.order and "ConnectionError" in one.record.text
+        for one in episode.of("rendezvous_end")
+    )
+    if is_of_store or first.what in ("store_lost", "store_unreachable", "init_store_error"):
+        return outcome_finding("store_lost", context.rank_subject(0), evidence, context)
+    subject = context.rank_subject(None)
+    if first.what in (*EXITS, "abort"):
+        aborted = outcome_finding("rank_aborted", subject, evidence, context)
+        return with_last_words(aborted, first, log)
+    why = "The job broke down, but only consequences are in this log"
+    if first.what == "ib_completion":
+        why += ": RDMA requests failed because their connection had broken, here or at the peer."
+    elif first.what == "teardown" or _PEER_FAILURE_PATTERN.search(first.record.text):
+        why += "."
+    else:
+        why = f"The job broke down, and no known line says why. First error: {own_words(first)}."
+    return finding(
+        "job.rank_exit",
+        subject,
+        why,
+        evidence=evidence,
+        culprit="none",
+        is_vague=True,
+        repair="investigate",
+        layers=("communication",),
+        decisive=False,
+        next_steps=(
+            "Get the logs of the other ranks, the earliest first.",
+            "If a rank ended without a word, look for the OOM killer, an Xid or a link that went "
+            "down in its node's kernel log: dmesg -T",
+            "If no log has a cause, run the job again with NCCL_DEBUG=INFO.",
+        ),
+    )

@@ -1,0 +1,72 @@
+"""Say what a record means for its job: whether it is trouble, and whether the job survived it."""
+
+import re
+from typing import Final
+
+from detectors.inspect.train_log.causes import (
+    tier,
+)
+from detectors.inspect.train_log.planned_stops import PLANS
+from detectors.inspect.train_log.records import (
+    FRAMES,
+    Episode,
+    LogRecord,
+)
+
+#: After these errors of CUDA, every further call of the process fails. ROCm
+#: aborts it by itself.
+_CONTEXT_LOST: Final = re.compile(
+    r"illegal (?:memory access|instruction) was|misaligned address|unspecified launch failure"
+    r"|launch timed out and|device-side assert triggered|(?:Exception|access fault) by GPU node"
+)
+
+
+def is_trouble(one: LogRecord) -> bool:
+    """Return whether a record is a sign of failure.
+
+    Orders to stop, and ports that come back, are not.
+    """
+    if one.what in PLANS:
+        return one.details.kind in ("node_failure", "oom")
+    if one.what == "exception" and one.details.kind == "user":
+        return False
+    if one.what == "ib_async":
+        return "active" not in (one.details.event or "")
+    return one.what not in (
+        "stepd_terminated",
+        "launcher_end",
+        "rendezvous_end",
+        "elastic_restart",
+        "elastic_membership",
+        "elastic_root",
+        "elastic_closing",
+        "process_place",
+        *FRAMES,
+        "diagnosis",
+        "reason",
+    )
+
+
+def is_failed_save(one: LogRecord) -> bool:
+    """Return whether a snapshot could not be written.
+
+    An order to stop excuses much, but not the loss of the last state.
+    """
+    full = any(word in (one.details.errno or "") for word in ("space left", "quota"))
+    return one.what == "checkpoint_failed" or (one.what in ("storage_error", "exception") and full)
+
+
+def ends_its_process(one: LogRecord) -> bool:
+    """Return whether a record is a crash, or an error after which a GPU's context is lost."""
+    return one.what == "segfault" or _CONTEXT_LOST.search(one.record.text) is not None
+
+
+def has_continued(episode: Episode) -> bool:
+    """Return whether the job stepped on after the trouble, in the same attempt.
+
+    Steps after a launcher's report of a failure were only printed late: standard output is
+    buffered, or two files were joined.
+    """
+    if not episode.recovered or episode.restarted or episode.of("elastic_exit"):
+        return False
+    return not (episode.of("task_exit") and any(tier(one) == 2 for one in episode.records))
