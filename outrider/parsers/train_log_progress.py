@@ -628,8 +628,9 @@ NAN_GATES: Final[Gates] = (
     ),
 )
 
-#: A list of settings names `resume_from_checkpoint=False` in a run that resumes nothing.
-_NOT_SWITCHED_OFF: Final = r"(?!\w{0,20}['\"]?[ .:=]{1,60}(?:False|false|None|null)\b)"
+#: A list of settings names `resume_from_checkpoint=False` in a run that resumes nothing, and a
+#: switch that is on says only what the program would do.
+_NOT_SWITCHED_OFF: Final = r"(?!\w{0,20}['\"]?[ .:=]{1,60}(?:[Ff]alse|[Tt]rue|None|null)\b)"
 
 LIFE_GATES: Final[Gates] = (
     gate(
