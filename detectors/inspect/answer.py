@@ -1,6 +1,7 @@
 """The result of `inspect`, from which all its outputs and its exit status are made."""
 
 from dataclasses import dataclass, field
+from typing import NamedTuple
 
 from detectors.inspect.findings import Finding, strongest_first
 from detectors.inspect.kinds import doubt, program_report
@@ -22,28 +23,57 @@ class Batch:
     failures: list[str] = field(default_factory=list)
 
 
+class Verdict(NamedTuple):
+    """The findings of some files, or else why they cannot be called healthy."""
+
+    findings: list[Finding]
+    abstention: InputError | None
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class JobOutcome:
+    """What one job's logs show. `batches` has one entry for each attempt."""
+
+    name: str
+    verdict: Verdict
+    has_finished: bool
+    batches: list[Batch]
+
+    @property
+    def failed_nodes(self) -> list[str]:
+        """The nodes on which the incidents of its attempts began, as far as they are known."""
+        incidents = (found for found in self.verdict.findings if found.needs_operator)
+        nodes = (found.subject.node or found.failure.node for found in incidents)
+        return list(dict.fromkeys(filter(None, nodes)))
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Answer:
     """What `inspect` says about its input.
 
     Attributes:
         batches: what was analyzed.
-        abstention: why the input can be called neither healthy nor faulty; None: it can.
+        abstentions: why some files can be called neither healthy nor faulty.
         file_count: the files that were analyzed.
         is_complete: every file was read and analyzed to its end.
     """
 
     findings: list[Finding]
+    jobs: list[JobOutcome]
+    kinds: list[str]
     batches: list[Batch]
-    abstention: InputError | None
+    abstentions: list[InputError]
     file_count: int
     is_complete: bool
     is_kind_guessed: bool
 
     @property
-    def kinds(self) -> list[str]:
-        """The kinds of input."""
-        return list(dict.fromkeys(batch.kind for batch in self.batches))
+    def abstention(self) -> InputError | None:
+        """Why there is no answer; None: there is one."""
+        has_incident = any(
+            is_unhealthy(found) and not found.data.earlier for found in self.findings
+        )
+        return None if has_incident else next(iter(self.abstentions), None)
 
     @property
     def failures(self) -> list[str]:
@@ -57,7 +87,7 @@ class Answer:
             return 2
         if any(map(is_unhealthy, self.findings)):
             return 1
-        return 0 if self.is_complete and self.abstention is None else 2
+        return 0 if self.is_complete and not self.abstentions else 2
 
     def shown(self, *, show_all: bool) -> list[Finding]:
         """Return the findings to print, the most important first."""

@@ -90,7 +90,7 @@ def inspect(
         for source in inputs.sources:
             source.note = warn
         with reading_progress(inputs.sources) as progress:
-            answer = answer_for(inputs, context, progress)
+            answer = answer_for(inputs, context, spool, progress)
         return _print(answer, show_all=show_all, as_json=as_json)
     except (OutriderError, click.ClickException, click.Abort, BrokenPipeError):
         raise
@@ -130,7 +130,9 @@ def _print(answer: Answer, *, show_all: bool, as_json: bool) -> int:
     else:
         print_answer(answer, show_all=show_all)
     if answer.abstention is not None:
-        raise answer.abstention
+        if answer.exit_status == 2:
+            raise answer.abstention
+        _print_message(f"the newest attempt: {answer.abstention}")
     return answer.exit_status
 
 

@@ -1,5 +1,6 @@
 """A finding: one incident that a file shows, and its public JSON form."""
 
+import re
 from collections.abc import Iterable
 from dataclasses import dataclass, replace
 from typing import Final, Literal
@@ -20,6 +21,7 @@ MACHINE_PARTS: Final = frozenset({"gpu", "node", "link", "nic", "switch"})
 EVIDENCE_MAX: Final = 20
 #: Characters kept of one evidence line.
 TEXT_MAX: Final = 400
+_QUOTATION: Final = re.compile(r'".*"')
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -66,6 +68,8 @@ class FindingData(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True)
         unread_lines: serious lines that could not be read.
         message: the entry of the catalogue that explains the first line of the evidence.
         advice: what that entry says to do.
+        job: the id or the first file of its job, if the input has the logs of several.
+        earlier: the attempt or boot that it is of, unless that is the newest.
     """
 
     incident: str | None = None
@@ -74,6 +78,19 @@ class FindingData(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True)
     unread_lines: int | None = None
     message: str | None = None
     advice: tuple[str, ...] = ()
+    job: str | None = None
+    earlier: str | None = None
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class FirstFailure:
+    """What a job's log shows of the first process that died.
+
+    Attributes:
+        node: where it ran, by the launcher's first report of an exit.
+    """
+
+    node: str | None = None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -104,6 +121,7 @@ class Finding:
     is_vague: bool = False
     headline: str = ""
     prevents_healthy_verdict: bool = False
+    failure: FirstFailure = FirstFailure()
 
     @property
     def severity(self) -> int:
@@ -114,6 +132,21 @@ class Finding:
     def needs_operator(self) -> bool:
         """Whether its response is `page` or higher."""
         return self.response not in ("ignore", "watch")
+
+    @property
+    def title(self) -> str:
+        """What has happened, in one sentence without its full stop."""
+        return self.headline or FAULTS[self.fault].summary.rstrip(".")
+
+    @property
+    def cause_key(self) -> tuple[str, ...]:
+        """What is equal in findings of one cause, whichever job or attempt they are of."""
+        quoted = _QUOTATION.search(self.explanation)
+        return self.fault, self.culprit, self.title, quoted[0] if quoted else ""
+
+    def with_data(self, **changes: str) -> "Finding":
+        """Return it with other values in `data`."""
+        return replace(self, data=msgspec.structs.replace(self.data, **changes))
 
     def to_json(self) -> JsonObject:
         """Return the public JSON object; empty `xids` and `data` are left out."""
@@ -210,8 +243,16 @@ def message_finding(
 
 
 def strongest_first(findings: Iterable[Finding]) -> list[Finding]:
-    """Sort by response, highest first, then open before resolved; otherwise keep the order."""
-    return sorted(findings, key=lambda one: (-one.severity, one.state != "open"))
+    """Sort by attempt or boot, the newest first, then by response and state. Notes come last."""
+    return sorted(
+        findings,
+        key=lambda found: (
+            not found.severity,
+            bool(found.data.earlier),
+            -found.severity,
+            found.state != "open",
+        ),
+    )
 
 
 def soften(response: Response, context: Context) -> Response:

@@ -241,6 +241,19 @@ class Source:
         self._is_wrapped = text.is_needed
         self._head = text.head if text.is_needed else self.head
 
+    def part(self, content: Extent, first_line: int) -> "Source":
+        """Return some of the lines that `blocks` has yielded as an input of their own."""
+        part = Source(
+            self.path,
+            file=self.file,
+            tail_bytes=self._tail_bytes,
+            content=content,
+            first_line=first_line,
+        )
+        part.note = self.note
+        part.is_cut_off = self.is_cut_off
+        return part
+
     def on_progress(self, progress: Progress) -> None:
         """Set the function that is called with the number of (compressed) bytes after each read."""
         self._progress = progress

@@ -7,6 +7,7 @@ import click
 
 from detectors.inspect.answer import Answer
 from detectors.inspect.findings import Finding
+from detectors.inspect.output.jobs_table import jobs_table
 from detectors.inspect.program_xids import is_open_gpu_error
 from outrider.catalogue import FAULTS
 from outrider.explain.entries import REPAIRS
@@ -39,12 +40,15 @@ _FIRST: Final = {
 def print_answer(answer: Answer, *, show_all: bool) -> None:
     """Print the findings to standard output, and the doubts about them to standard error."""
     shown = answer.shown(show_all=show_all)
-    if not shown:
+    if not shown and len(answer.jobs) < 2:
         print_harmless(answer.findings)
+    _print_findings(shown)
+    if len(answer.jobs) > 1:
+        for line in jobs_table(answer.jobs):
+            click.echo(on_one_line(line.translate(_CONTROL)))
+        click.echo()
     if shown or (answer.file_count and answer.abstention is None):
-        print_findings(
-            shown, sources=answer.file_count, kinds=answer.kinds, is_complete=answer.is_complete
-        )
+        _print_summary(shown, answer)
     doubts = answer.doubts()
     for doubt in doubts[:_DOUBTS_SHOWN]:
         click.echo(f"outrider: note: {doubt}", err=True)
@@ -53,30 +57,70 @@ def print_answer(answer: Answer, *, show_all: bool) -> None:
         click.echo(f"outrider: note: the same holds for {more} more files", err=True)
 
 
-def print_findings(
-    findings: list[Finding], *, sources: int, kinds: list[str], is_complete: bool = True
-) -> None:
-    """Print the findings, in their order, to standard output."""
-    what = f"{sources} file{'s' * (sources != 1)} ({', '.join(kinds)})"
-    unread = [one for one in findings if one.data.unread_lines is not None]
-    findings = [one for one in findings if one.data.unread_lines is None]
-    for one in findings:
-        _print_finding(one)
-    for one in unread:
-        title = one.headline or f"Not everything could be read in {what}"
-        click.secho(f"{title}.", fg="yellow", bold=True)
-        _print_field("why", one.explanation.removeprefix(f"{title}. ").translate(_CONTROL))
-        _print_evidence(one)
-        _print_next_steps(one)
+def _print_findings(findings: list[Finding]) -> None:
+    """Print the findings of the newest attempt or boot in full, and earlier ones in a line each.
+
+    The latest of the earlier ones is printed in full too if nothing since names a cause. Of several
+    jobs with one cause, the first stands for all.
+    """
+    newest = [found for found in findings if not found.data.earlier]
+    earlier = [found for found in findings if found.data.earlier]
+    if not any(found.needs_operator and not _lacks_cause(found) for found in newest):
+        latest = [found.data.earlier for found in earlier[:1]]
+        newest += [found for found in earlier if found.data.earlier in latest]
+        earlier = [found for found in earlier if found.data.earlier not in latest]
+    first_jobs: dict[tuple[str, ...], str | None] = {}
+    for found in sorted(newest, key=lambda found: found.data.unread_lines is not None):
+        if first_jobs.setdefault(found.cause_key, found.data.job) != found.data.job:
+            continue
+        if found.data.unread_lines is None:
+            _print_finding(found)
+        else:
+            _print_unread(found)
+    for found in earlier:
+        place = f"; {found.evidence[0].place}" if found.evidence else ""
+        facts = f"({found.fault}, {found.response}{place})"
+        click.echo(on_one_line(f"{_heading(found)} {facts}".translate(_CONTROL)))
+    if earlier:
         click.echo()
-    if findings:
-        click.secho(f"{len(findings)} incident{'s' * (len(findings) != 1)} in {what}", dim=True)
-    elif not unread and not is_complete:
-        click.secho(
-            f"Not everything could be read. Nothing was found in the rest: {what}.", fg="yellow"
-        )
-    elif not unread:
-        click.echo(f"{click.style('No incident that needs action', fg='green')} in {what}.")
+
+
+def _lacks_cause(found: Finding) -> bool:
+    return found.fault in ("job.rank_exit", "job.start_failed", "monitor.blind")
+
+
+def _heading(found: Finding) -> str:
+    """Return what has happened and where, after the job and the attempt or boot that it is of."""
+    names = [f"{key} {name}" for key, name in found.subject.names().items() if name != "unknown"]
+    place = f": {', '.join(names)}" if names else ""
+    return f"{_scope(found)}{found.title}{place}."
+
+
+def _scope(found: Finding) -> str:
+    job = f"Job {found.data.job}: " if found.data.job else ""
+    return job + (f"Earlier ({found.data.earlier}): " if found.data.earlier else "")
+
+
+def _print_unread(found: Finding) -> None:
+    title = found.headline or "Not everything could be read"
+    click.secho(on_one_line(f"{_scope(found)}{title}.".translate(_CONTROL)), fg="yellow", bold=True)
+    _print_field("why", found.explanation.removeprefix(f"{title}. ").translate(_CONTROL))
+    _print_evidence(found)
+    _print_next_steps(found)
+    click.echo()
+
+
+def _print_summary(shown: list[Finding], answer: Answer) -> None:
+    files = f"{answer.file_count} file{'s' * (answer.file_count != 1)} ({', '.join(answer.kinds)})"
+    if count := sum(found.data.unread_lines is None for found in shown):
+        click.secho(f"{count} incident{'s' * (count != 1)} in {files}", dim=True)
+    elif shown:
+        return
+    elif answer.is_complete:
+        click.echo(f"{click.style('No incident that needs action', fg='green')} in {files}.")
+    else:
+        text = f"Not everything could be read. Nothing was found in the rest: {files}."
+        click.secho(text, fg="yellow")
 
 
 def print_harmless(findings: list[Finding]) -> None:
@@ -89,11 +133,7 @@ def print_harmless(findings: list[Finding]) -> None:
 
 
 def _print_finding(one: Finding) -> None:
-    known = FAULTS[one.fault]
-    names = [f"{key} {name}" for key, name in one.subject.names().items() if name != "unknown"]
-    place = f": {', '.join(names)}" if names else ""
-    title = one.headline or known.summary.rstrip(".")
-    what = click.style(f"{title}{place}.".translate(_CONTROL), fg=_COLOURS.get(one.response))
+    what = click.style(_heading(one).translate(_CONTROL), fg=_COLOURS.get(one.response))
     click.echo(f"{click.style(what, bold=True)} {_certainty(one)}")
     why = one.explanation.removeprefix(f"{one.headline}.").strip()
     if why:

@@ -1,11 +1,10 @@
 """Decide what can be said about files of one incident, also where no rule has found a fault."""
 
 from collections.abc import Sequence
-from typing import NamedTuple
 
-from detectors.inspect.answer import Batch, is_unhealthy
+from detectors.inspect.answer import Batch, Verdict, is_unhealthy
 from detectors.inspect.context import Context
-from detectors.inspect.findings import EvidenceLine, Finding
+from detectors.inspect.findings import EvidenceLine
 from detectors.inspect.joining import join_findings
 from detectors.inspect.results import goes_on_after, is_only_a_result
 from detectors.inspect.sources import Source
@@ -13,13 +12,6 @@ from detectors.inspect.unknown_kernel_lines import unknown_of_kernel
 from detectors.inspect.unknown_lines import failure_before, is_fatal, unknown_of_job
 from detectors.inspect.unread import last_cut_traceback, unread_finding
 from outrider.errors import InputError
-
-
-class Verdict(NamedTuple):
-    """The findings of some files, or else why they cannot be called healthy."""
-
-    findings: list[Finding]
-    abstention: InputError | None
 
 
 def judge(batches: Sequence[Batch], context: Context, *, is_kind_guessed: bool) -> Verdict:

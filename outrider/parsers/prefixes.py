@@ -9,6 +9,7 @@ Slurm `srun --label` (`12: `), `kubectl logs --prefix` (`[pod/name/container]`),
 import re
 from datetime import UTC, datetime
 from functools import lru_cache
+from math import remainder
 from typing import Final, NamedTuple
 
 #: Characters of a line in which a prefix is searched.
@@ -158,6 +159,19 @@ def with_year(seconds: float, year: int) -> float:
         return moment.replace(year=year).timestamp()
     except ValueError:  # 29 February
         return moment.replace(year=year, day=28).timestamp() + 86400
+
+
+def seconds_between(first: Stamp | None, second: Stamp | None) -> float | None:
+    """Return how much later the second stamp is; None: one is missing.
+
+    If either lacks its year, they are taken to be less than half a year apart.
+    """
+    if first is None or second is None:
+        return None
+    if not (first.yearless or second.yearless):
+        return second.seconds - first.seconds
+    seconds = with_year(second.seconds, YEAR_UNKNOWN) - with_year(first.seconds, YEAR_UNKNOWN)
+    return remainder(seconds, 366 * 86_400)
 
 
 #: `[rank5]`, `[Rank 5]`, `[rank=5/64]`, `[n7 rank 5 INFO]`; not `[PG ID 0 PG GUID 0(default_pg)

@@ -93,18 +93,6 @@ def test_exception_without_any_sign_of_an_end_may_have_been_caught(tmp_path: Pat
     assert "may have caught" in found["explanation"]
 
 
-@pytest.mark.parametrize(
-    ("name", "word"), [("run/attempt_{}/1/stderr.log", "attempt"), ("slurm-{}.out", "Slurm job")]
-)
-def test_each_start_of_a_job_has_its_own_cause(tmp_path: Path, name: str, word: str) -> None:
-    texts = {9: OOM, 10: OOM, 11: "[rank1]: KeyError: 'labels'\n"}
-    found = findings(tmp_path, {name.format(number): text for number, text in texts.items()})
-    assert [(one["fault"], one["explanation"].partition(":")[0]) for one in found] == [
-        ("job.oom", f"In {word}s 9, 10"),
-        ("job.app_error", f"In {word} 11"),
-    ]
-
-
 def test_empty_files_of_a_folder_are_not_worth_a_line(tmp_path: Path) -> None:
     assert "is empty" in str(run(tmp_path, {"rank_0.err": ""}).exception)
     result = run(tmp_path, {"rank_0.out": steps(1, 9)})

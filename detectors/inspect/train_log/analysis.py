@@ -8,8 +8,8 @@ from detectors.inspect.context import Context
 from detectors.inspect.findings import Finding, message_finding
 from detectors.inspect.results import ends_with_results
 from detectors.inspect.sources import Source
-from detectors.inspect.train_log.attempts import join_attempts, split_attempts
 from detectors.inspect.train_log.candidates import find_candidates
+from detectors.inspect.train_log.figures import Figures
 from detectors.inspect.train_log.last_words import with_known_last_words
 from detectors.inspect.train_log.log_ends import (
     ends_with_full_bar,
@@ -21,18 +21,37 @@ from detectors.inspect.train_log.records import (
     TrainingLog,
     read_log,
 )
+from detectors.inspect.train_log.setbacks import End
 from outrider.signals import Subject
 
 
+class JobAnalyzer:
+    """Analyzes the attempts of one job, the earliest first.
+
+    Attributes:
+        has_finished: the last of them has trained to its end.
+    """
+
+    def __init__(self) -> None:
+        self.has_finished = False
+        self._figures: Figures | None = None
+
+    def __call__(self, sources: Sequence[Source], context: Context) -> list[Finding]:
+        """Return the findings of the next attempt."""
+        captures = [Capture(source) for source in sources]
+        log = _parse(sources, context, self._figures)
+        findings = _find_incidents(log, captures, context)
+        self._figures = log.figures
+        self.has_finished = log.end() is End.REACHED
+        return findings
+
+
 def analyze(sources: Sequence[Source], context: Context) -> list[Finding]:
-    """Return the findings of one job's logs, those of its first attempt first."""
-    attempts = split_attempts(sources)
-    return join_attempts([(one, _analyze_attempt(one.sources, context)) for one in attempts])
+    """Return the findings of the logs of one attempt."""
+    return JobAnalyzer()(sources, context)
 
 
-def _analyze_attempt(sources: Sequence[Source], context: Context) -> list[Finding]:
-    captures = [Capture(source) for source in sources]
-    log = _parse(sources, context)
+def _find_incidents(log: TrainingLog, captures: list[Capture], context: Context) -> list[Finding]:
     candidates = find_candidates(log, context)
     findings = rank_candidates(candidates, log, context)
     findings = _work_back(findings, log, context)
@@ -40,12 +59,12 @@ def _analyze_attempt(sources: Sequence[Source], context: Context) -> list[Findin
         findings = [found for capture in captures for found in capture.findings(context)]
     if any(found.severity for found in findings):
         for note in log.machines.notes(is_node_known=context.node is not None):
-            sources[0].note(note)
+            log.sources[0].note(note)
     return findings + refuted_reports(candidates, log, context) + _notes(log)
 
 
-def _parse(sources: Sequence[Source], context: Context) -> TrainingLog:
-    log = read_log(sources, context)
+def _parse(sources: Sequence[Source], context: Context, earlier: Figures | None) -> TrainingLog:
+    log = read_log(sources, context, earlier)
     for source in sources:
         source.is_understood = (
             source.is_understood or ends_with_full_bar(source) or ends_with_results(source)

@@ -1,65 +1,133 @@
-"""Tell the starts of a job apart in a folder of logs, so that each gets an answer of its own."""
+"""Split a log to which several starts of a job were appended.
 
-import re
-from collections import defaultdict
-from collections.abc import Sequence
-from dataclasses import replace
-from typing import Final, NamedTuple
+An attempt ends with a launcher's report of an exit. The other nodes' errors follow that report too,
+so a new attempt needs proof: a launcher starts again, the rank that died first dies again, or srun
+reports the exit of one task again.
+"""
 
-from detectors.inspect.findings import Finding
+import io
+from collections.abc import Iterator
+from dataclasses import dataclass, field
+from itertools import islice, pairwise
+from typing import Final
+
+from detectors.inspect.input.spool import Spool
 from detectors.inspect.sources import Source
-from outrider.signals import Subject
+from outrider.parsers.prefixes import Stamp, seconds_between, stamp
+from outrider.parsers.run_marks import Mark, find_marks
 
-#: torchrun's `RUN/attempt_0/5/stderr.log`, and Slurm's `slurm-4711.out`.
-_TORCHRUN: Final = re.compile(r"(?:^|/)attempt_(\d{1,9})/\d+/[^/]+$")
-_SLURM: Final = re.compile(r"(?:^|/)slurm-(\d{1,12})\.(?:out|err)[^/]*$")
-#: Attempts with the same finding that its explanation lists.
-_NAMED_MAX: Final = 5
-
-
-class Attempt(NamedTuple):
-    """The files of one start of a job, and its name: `attempt` and 2, or `Slurm job` and 4711."""
-
-    word: str
-    number: int
-    sources: Sequence[Source]
+#: torchrun's report may quote a whole traceback above the line that closes it.
+_REPORT_LINES_MAX: Final = 200
+#: A launcher reports the first exits; of later ones, no more are remembered.
+_DEATHS_MAX: Final = 1000
+#: Lines at each end of a file in which a time stamp is looked for.
+_STAMP_LINES_MAX: Final = 50
 
 
-def split_attempts(sources: Sequence[Source]) -> list[Attempt]:
-    """Return the attempts that the files' names show, the earliest first.
+@dataclass(slots=True)
+class LogOutline:
+    """What is known of a file before it is parsed.
 
-    Files whose names say nothing, such as the launcher's own output, go with the last one.
+    Attributes:
+        parts: the lines of each attempt, the earliest first.
+        job_id: the scheduler's number of the job, if the text names it.
+        deaths: process -> what tells its end in the newest attempt from its end in another job.
+        period: the first and the last time stamp.
     """
-    for pattern, word in ((_TORCHRUN, "attempt"), (_SLURM, "Slurm job")):
-        numbers = [pattern.search(source.name) for source in sources]
-        known = {int(match[1]) for match in numbers if match}
-        if len(known) < 2:
-            continue
-        last = max(known)
-        files: dict[int, list[Source]] = defaultdict(list)
-        for source, match in zip(sources, numbers, strict=True):
-            files[int(match[1]) if match else last].append(source)
-        return [Attempt(word, number, files[number]) for number in sorted(known)]
-    return [Attempt("attempt", 0, sources)]
+
+    source: Source
+    parts: list[Source] = field(default_factory=list)
+    job_id: str | None = None
+    deaths: dict[str, str] = field(default_factory=dict)
+    period: tuple[Stamp, Stamp] | None = None
 
 
-def join_attempts(results: list[tuple[Attempt, list[Finding]]]) -> list[Finding]:
-    """Return the findings of all attempts; each says in which it was found, and comes once."""
-    if len(results) == 1:
-        return results[0][1]
-    same: dict[tuple[str, Subject, str], tuple[Finding, list[int]]] = {}
-    for attempt, findings in results:
-        for one in findings:
-            key = (one.fault, one.subject, one.explanation.partition(". ")[0].rstrip("."))
-            same.setdefault(key, (one, []))[1].append(attempt.number)
-    word = results[0][0].word
-    return [
-        replace(one, explanation=f"In {_names(word, numbers)}: {one.explanation}")
-        for one, numbers in same.values()
-    ]
+def outline_log(source: Source, spool: Spool) -> LogOutline:
+    """Read a file once, and return its outline. The parts of a split file go to the spool."""
+    outline = LogOutline(source)
+    if not source.can_read_again:
+        source = source.part(spool.add(source.blocks()), source.first_line)
+    finder = _BoundaryFinder(outline)
+    for number, block in source.numbered_blocks():
+        for mark in find_marks(block, number):
+            finder.add(mark)
+    outline.period = _period(source)
+    outline.parts = list(_cut(source, finder.boundaries, spool)) if finder.boundaries else [source]
+    return outline
 
 
-def _names(word: str, numbers: list[int]) -> str:
-    named = ", ".join(map(str, numbers[:_NAMED_MAX]))
-    more = f" and {len(numbers) - _NAMED_MAX} more" if len(numbers) > _NAMED_MAX else ""
-    return f"{word}{'s' * (len(numbers) > 1)} {named}{more}"
+class _BoundaryFinder:
+    """Follows the marks of a file, and notes the first line of each later attempt."""
+
+    def __init__(self, outline: LogOutline) -> None:
+        self.boundaries: list[int] = []
+        self._outline = outline
+        self._begin_attempt()
+
+    def _begin_attempt(self) -> None:
+        self._first_dead_rank: str | None = None
+        #: Whether that rank had died when the launcher reported an exit.
+        self._is_death_reported = False
+        self._exit: Mark | None = None
+        self._exit_stamp: Stamp | None = None
+        self._last_task_line = 0
+        self._outline.deaths.clear()
+
+    def add(self, mark: Mark) -> None:
+        if (boundary := self._boundary(mark)) is not None:
+            self.boundaries.append(boundary)
+            self._begin_attempt()
+        if mark.kind == "job_id":
+            self._outline.job_id = mark.subject
+        elif mark.kind == "traceback":
+            self._first_dead_rank = self._first_dead_rank or mark.subject
+        elif mark.kind == "error":
+            self._note_death(mark, mark.text.partition(f"[{mark.subject}]")[2].strip())
+        elif mark.kind == "exit":
+            self._exit = mark
+            if mark.subject.startswith("task"):
+                self._last_task_line = mark.line
+            self._exit_stamp = stamp(mark.text) or self._exit_stamp
+            self._is_death_reported = self._first_dead_rank in self._outline.deaths
+            self._note_death(mark, self._outline.source.name)  # no other file has a copy of it
+        elif mark.kind == "rule" and self._is_in_report(mark):
+            self._exit = mark
+
+    def _boundary(self, mark: Mark) -> int | None:
+        """Return the first line of a new attempt, if a mark proves that one has begun."""
+        if self._exit is None or mark.line == self._exit.line:
+            return None
+        if mark.kind == "start":
+            # An earlier start is another node's, in files that were joined.
+            is_earlier = (seconds_between(self._exit_stamp, stamp(mark.text)) or 0.0) < 0
+            return None if is_earlier else mark.line
+        if mark.subject.startswith("task") and mark.subject in self._outline.deaths:
+            return self._last_task_line + 1 if mark.line > self._last_task_line + 1 else None
+        dies_again = mark.kind == "traceback" and mark.subject == self._first_dead_rank
+        return self._exit.line + 1 if dies_again and self._is_death_reported else None
+
+    def _is_in_report(self, mark: Mark) -> bool:
+        """Return whether a line is shortly below the last rank that torchrun's report lists."""
+        last = self._exit
+        is_near = last is not None and mark.line - last.line <= _REPORT_LINES_MAX
+        return last is not None and is_near and last.subject.startswith("rank")
+
+    def _note_death(self, mark: Mark, identity: str) -> None:
+        if mark.subject and len(self._outline.deaths) < _DEATHS_MAX:
+            self._outline.deaths.setdefault(mark.subject, identity)
+
+
+def _period(source: Source) -> tuple[Stamp, Stamp] | None:
+    first_lines = source.head_text.split("\n", _STAMP_LINES_MAX)[:_STAMP_LINES_MAX]
+    last_lines = (text for _, text in islice(source.last_lines(), _STAMP_LINES_MAX))
+    first = next(filter(None, map(stamp, first_lines)), None)
+    last = next(filter(None, map(stamp, last_lines)), None)
+    return (first, last) if first and last else None
+
+
+def _cut(source: Source, boundaries: list[int], spool: Spool) -> Iterator[Source]:
+    """Yield the parts of a file that begin at its first line and at each boundary."""
+    lines = (line for block in source.blocks() for line in io.BytesIO(block))
+    for first, end in pairwise([source.first_line, *boundaries, None]):
+        assert first is not None
+        yield source.part(spool.add(islice(lines, end and end - first)), first)

@@ -95,6 +95,8 @@ def _find_failures(log: TrainingLog, of_kernel: list[Finding], context: Context)
             context.explain(f"the errors from {place} on are joined to {broken_parts[0].fault}")
             caused_by_parts.append(episode)
         elif causes := explain_episode(episode, log, context, host_faults):
+            if episode.restarted:
+                causes = [cause.with_data(earlier="before a restart") for cause in causes]
             failures += [_of_earlier_run(cause, episode, log, context) for cause in causes]
         elif episode.recovered:
             context.explain(f"the errors from {place} on are dropped: the job continued")

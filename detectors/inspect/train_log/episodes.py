@@ -13,7 +13,7 @@ from dataclasses import replace
 from typing import Final
 
 from detectors.inspect.context import Context
-from detectors.inspect.findings import MACHINE_PARTS, Finding, finding
+from detectors.inspect.findings import MACHINE_PARTS, Finding, FirstFailure, finding
 from detectors.inspect.train_log.causes import (
     LATE_SECONDS,
     cause_finding,
@@ -93,7 +93,11 @@ def explain_episode(
     """
     trouble = [record for record in episode.records if is_trouble(record)]
     found = _analyze_episode(episode, trouble, log, context, host_faults)
-    return [] if found is None else _by_cause(found, episode, log, context)
+    if found is None:
+        return []
+    node = next(filter(None, (end.record.node for end in episode.of(*EXITS))), None)
+    causes = _by_cause(found, episode, log, context)
+    return [replace(cause, failure=FirstFailure(node=node)) for cause in causes]
 
 
 def _analyze_episode(

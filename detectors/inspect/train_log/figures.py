@@ -91,9 +91,14 @@ class Figures:
     Args:
         context: what the site knows of the job.
         source: of their signals; `log` says that figures may be rounded.
+        earlier: those of the attempt before.
     """
 
-    def __init__(self, context: Context, source: str = "log") -> None:
+    def __init__(
+        self, context: Context, source: str = "log", earlier: "Figures | None" = None
+    ) -> None:
+        #: The newest step lines of each file in earlier attempts.
+        self._earlier: dict[str | None, StepLines] = earlier._newest() if earlier else {}
         self._context = context
         self._source = source
         self._files: dict[str | None, StepLines] = {}
@@ -125,7 +130,15 @@ class Figures:
 
     def started(self, what: str, step: int | None, file: str | None) -> None:
         """Record that the job loaded a snapshot (`resumed`), or started in another way."""
-        self._lines_of(file).started(step if what == "resumed" else None)
+        lines = self._lines_of(file)
+        if what == "resumed" and not lines.last_line and file in self._earlier:
+            lines.continue_from(self._earlier.pop(file))
+        lines.started(step if what == "resumed" else None)
+
+    def _newest(self) -> "dict[str | None, StepLines]":
+        return self._earlier | {
+            file: lines for file, lines in self._files.items() if lines.has_history
+        }
 
     def ended(self, file: str | None) -> None:
         """Record the regular end of a run: further steps may be those of another."""
@@ -433,6 +446,20 @@ class StepLines:
         self._start_seen = True
         if restored is not None:
             self._restored = restored
+
+    def continue_from(self, earlier: "StepLines") -> None:
+        """Take over the rules of an earlier attempt, which compare a resumed run with it."""
+        self._cluster = earlier._cluster
+        self._suspicions = earlier._suspicions
+        self._rules = earlier._rules
+        self._levels = earlier._levels
+        self._attempt = earlier._attempt
+        self._t = earlier._t
+
+    @property
+    def has_history(self) -> bool:
+        """Whether its rules have seen a step, in this attempt or in one that it continues."""
+        return self._t > 0
 
     def ended(self) -> None:
         """See `Figures.ended`."""

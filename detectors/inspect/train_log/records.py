@@ -366,9 +366,15 @@ def _has_keras_epochs_left(source: Source) -> bool:
     return epoch is not None and epoch.string.strip() == epoch[0] and int(epoch[1]) < int(epoch[2])
 
 
-def read_log(sources: Sequence[Source], context: Context) -> TrainingLog:
-    """Read all sources: each in its own order, several merged by their stamps."""
-    log = TrainingLog(Figures(context), sources, context.messages)
+def read_log(
+    sources: Sequence[Source], context: Context, earlier: Figures | None = None
+) -> TrainingLog:
+    """Read all sources: each in its own order, several merged by their stamps.
+
+    Args:
+        earlier: the figures of the attempt before, from which this one may resume.
+    """
+    log = TrainingLog(Figures(context, earlier=earlier), sources, context.messages)
     years = [_year_in(source) for source in sources]
     known = next((year for year in years if year != YEAR_UNKNOWN), YEAR_UNKNOWN)
     years = [known if year == YEAR_UNKNOWN else year for year in years]
@@ -675,7 +681,7 @@ class _Builder:
 def last_lines(log: TrainingLog, rank: int, first_wait: LogRecord) -> list[EvidenceLine]:
     """Return the last lines that a rank printed before others waited for it.
 
-    This reads the files a second time; standard input can be read only once, and gives nothing.
+    This reads the files a second time.
     """
     tags = (
         f"[rank{rank}]",
@@ -688,9 +694,10 @@ def last_lines(log: TrainingLog, rank: int, first_wait: LogRecord) -> list[Evide
     )
     found: deque[EvidenceLine] = deque(maxlen=LAST_LINES)
     for source in log.sources:
-        if source.path is None or (rank_of_file(source.name) not in (None, rank) and source.file):
+        is_of_other_rank = source.file and rank_of_file(source.name) not in (None, rank)
+        if is_of_other_rank or not source.can_read_again:
             continue
-        number = 1
+        number = source.first_line
         for block in source.blocks():
             text = block.decode("utf-8", "replace")
             if any(tag in text for tag in tags):
