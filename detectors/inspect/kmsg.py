@@ -11,6 +11,7 @@ import msgspec
 from detectors.core.rules.network.nic_events import is_refused_rightly
 from detectors.core.rules.network.port_links import BOOT_SECONDS
 from detectors.inspect.address_ranges import unassigned_ranges
+from detectors.inspect.boots import Boots, without_explained_reboots
 from detectors.inspect.context import Context
 from detectors.inspect.findings import EvidenceLine, Finding, finding, message_finding, part_finding
 from detectors.inspect.gpu_reports import one_by_gpu, with_failed_retirement, with_reasons
@@ -82,6 +83,8 @@ class _Machine:
     codes: Counter[CodeKey] = field(default_factory=Counter)
     #: The newest line of each link and server that had too many: its state at the end counts.
     last: dict[str, tuple[Signal, EvidenceLine]] = field(default_factory=dict)
+    #: The last line of each kind of event, kept or not.
+    newest: dict[str, EvidenceLine] = field(default_factory=dict)
     #: Whether the lines are of a bug report, which quotes one boot from several logs.
     is_report: bool = False
     #: Whether they are a few chosen lines, which do not show how often something happens.
@@ -117,12 +120,11 @@ class _Machine:
         is_code = signal.kind in ("xid", "sxid")
         if is_code:
             self.codes[code_key(signal)] += 1
-        what = signal.value if is_code else signal.data.get("event")
-        what = signal.data["name"] if what == "message" else what
-        key = f"{signal.kind} {what} {signal.pci or signal.nic or signal.server}"
+        key = _event_key(signal)
         seen = self.counts.get(key, 0)
         if len(self.counts) < _KEPT:
             self.counts[key] = seen + 1
+            self.newest[key] = line
         most = _KEPT_LATE if late else _KEPT_OF_CODE if is_code else _KEPT
         if seen >= most or (len(self.signals) >= _KEPT * 10 and seen >= _KEPT_LATE):
             if signal.kind in ("link", "storage"):
@@ -130,6 +132,13 @@ class _Machine:
             return False
         self.signals.append((signal, line))
         return True
+
+
+def _event_key(signal: Signal) -> str:
+    """Return what the lines of one kind of event of one device have in common."""
+    event = signal.value if signal.kind in ("xid", "sxid") else signal.data.get("event")
+    event = signal.data["name"] if event == "message" else event
+    return f"{signal.kind} {event} {signal.pci or signal.nic or signal.server}"
 
 
 def analyze(sources: Sequence[Source], context: Context) -> list[Finding]:
@@ -260,7 +269,24 @@ def _analyze_machine(node: str | None, machine: _Machine, context: Context) -> l
         narrow = [replace(one, response="watch") for one in found if one.fault == "gpu.slow"]
         found = [one for one in found if one.fault != "gpu.slow"] + narrow
     found.sort(key=lambda one: one.fault == "nic.degraded")  # a stuck CPU makes a card time out
-    return as_open_signs(found or _few_corrected(node, machine), machine.signals, context)
+    found = as_open_signs(found or _few_corrected(node, machine), machine.signals, context)
+    return _by_boot(found, machine, context)
+
+
+def _by_boot(findings: list[Finding], machine: _Machine, context: Context) -> list[Finding]:
+    """Mark the findings whose events have not occurred since the newest boot."""
+    starts = [line for signal, line in machine.signals if signal.data.get("event") == "boot"]
+    if not starts:
+        return findings
+    boots = Boots(starts, is_in_order=not (machine.is_report or machine.is_newest_first))
+    repeated = {
+        line: machine.newest.get(_event_key(signal), line) for signal, line in machine.signals
+    }
+    findings = [
+        boots.place(found, [repeated.get(line, line) for line in found.evidence], context)
+        for found in findings
+    ]
+    return without_explained_reboots(findings, context)
 
 
 def _with_withdrawn_gpus(
