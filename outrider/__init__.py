@@ -8,16 +8,16 @@ from typing import TYPE_CHECKING, Any
 from outrider import moved_modules
 
 if TYPE_CHECKING:
-    from outrider.sdk import Run, attach
+    from outrider.sdk import Run, attach, run_id
 
 __version__ = "0.2.0"
-__all__ = ["Run", "__version__", "attach"]
+__all__ = ["Run", "__version__", "attach", "run_id"]
 
 moved_modules.install()
 
 
 def __getattr__(name: str) -> Any:
-    if name in ("attach", "Run"):
+    if name in ("attach", "Run", "run_id"):
         from outrider import sdk
 
         return getattr(sdk, name)

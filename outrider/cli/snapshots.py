@@ -1,7 +1,8 @@
-"""The command `outrider snapshots`: list, verify, export and prune the snapshots of jobs."""
+"""The command `outrider snapshots`: list, verify, export, prune and roll back."""
 
 import importlib.util
 import json
+from collections.abc import Callable
 from datetime import datetime
 from pathlib import Path
 
@@ -11,14 +12,16 @@ from rich.text import Text
 
 from outrider.cli.terminal import Terminal
 from outrider.errors import InputError
+from outrider.snapshots.going_back import retire
 from outrider.snapshots.inventory import (
     SnapshotStatus,
     job_names,
     list_snapshots,
 )
-from outrider.snapshots.layout import why_not_a_folder
-from outrider.snapshots.restore import usable_sets
+from outrider.snapshots.layout import job_folder, why_not_a_folder
+from outrider.snapshots.restore import SnapshotSet, usable_sets
 from outrider.snapshots.retention import KEEP, KEEP_MIN, check_and_prune
+from outrider.snapshots.rollback import Rollback, write_rollback
 from outrider.snapshots.soundness import why_unsound
 
 
@@ -42,7 +45,7 @@ _json_option = click.option("--json", "as_json", is_flag=True, help="One JSON ob
 
 @click.group()
 def snapshots() -> None:
-    """List, verify, export or prune the snapshots that jobs have saved."""
+    """List, verify, export or prune the snapshots of jobs, or roll a job back."""
 
 
 @snapshots.command("list")
@@ -99,32 +102,85 @@ def prune(root: Path, job: str | None, keep: int, as_json: bool) -> int:
 @click.option(
     "--dcp",
     "folder",
-    required=True,
     type=click.Path(path_type=Path),
     help="New folder, in the format of torch.distributed.checkpoint.",
 )
+@click.option(
+    "--safetensors",
+    "file",
+    type=click.Path(path_type=Path, dir_okay=False),
+    help="New file with the model's weights alone, under the names of its state_dict.",
+)
 @click.option("--model-only", is_flag=True, help="Leave out the state of the optimizer.")
-def export(root: Path, job: str, step: int | None, folder: Path, model_only: bool) -> int:
-    """Convert a snapshot, so that torch loads it on any number of ranks.
+def export(
+    root: Path, job: str, step: int | None, folder: Path | None, file: Path | None, model_only: bool
+) -> int:
+    """Convert a snapshot to a distributed checkpoint of torch, or to plain safetensors.
 
     Needs torch, but neither the job's ranks nor its model. One shard at a time is in memory.
     """
+    target = folder or file
+    if target is None or (folder and file):
+        raise click.UsageError("give either --dcp FOLDER or --safetensors FILE")
     if not _has_torch():
         raise InputError("export needs torch: install it in this environment")
-    from outrider.snapshots.export import export_dcp
+    from outrider.snapshots.export import export_dcp, export_safetensors
 
-    found = usable_sets(root, _jobs(root, job)[0])
-    for snapshot in found.sets:
-        if step not in (None, snapshot.step):
-            continue
-        why = why_unsound(snapshot)
-        if why is None:
-            count = export_dcp(snapshot, folder, model_only=model_only)
-            click.echo(f"exported step {snapshot.step} of {job} to {folder}: {count} tensors")
-            return 0
-        click.echo(f"outrider: step {snapshot.step} skipped: {why}", err=True)
-    which = "" if step is None else f" of step {step}"
-    raise InputError(f"job {job!r} has no sound snapshot{which}", file=str(root))
+    snapshot = _newest_sound(root, job, lambda found: step in (None, found))
+    if snapshot is None:
+        which = "" if step is None else f" of step {step}"
+        raise InputError(f"job {job!r} has no sound snapshot{which}", file=str(root))
+    if folder is None:
+        count = export_safetensors(snapshot, target)
+    else:
+        count = export_dcp(snapshot, folder, model_only=model_only)
+    click.echo(f"exported step {snapshot.step} of {job} to {target}: {count} tensors")
+    return 0
+
+
+@snapshots.command()
+@_root_option
+@click.option("--job", required=True, help="The job's name.")
+@click.option(
+    "--step",
+    required=True,
+    type=click.IntRange(0),
+    help="The job continues from its newest sound snapshot up to this step.",
+)
+def rollback(root: Path, job: str, step: int) -> int:
+    """Make a job continue from an earlier snapshot at its next start.
+
+    Later snapshots move to the job's folder `retired`. The rollback happens once: faults after it
+    resume the new steps. A running job trains on until `outrider restart JOB` or any other restart.
+    """
+    snapshot = _newest_sound(root, job, lambda found: found <= step)
+    if snapshot is None:
+        steps = ", ".join(str(found.step) for found in reversed(usable_sets(root, job).sets))
+        raise InputError(
+            f"job {job!r} has no sound snapshot up to step {step}; it has: {steps or 'none'}",
+            file=str(root),
+        )
+    folder = job_folder(root, job)
+    try:
+        write_rollback(folder, Rollback(snapshot.step))
+        retired = retire(folder, snapshot.step)
+    except OSError as error:
+        raise InputError(f"cannot be written: {error.strerror}", file=str(folder)) from None
+    click.echo(f"{job} continues after step {snapshot.step} at its next start")
+    if retired is not None:
+        click.echo(f"the later snapshots are now in {retired}")
+    click.echo(f"if the job is running, restart it: outrider restart {job}")
+    return 0
+
+
+def _newest_sound(root: Path, job: str, is_wanted: Callable[[int], bool]) -> SnapshotSet | None:
+    """Return the newest sound snapshot of a wanted step, and name those that are skipped."""
+    for snapshot in usable_sets(root, _jobs(root, job)[0]).sets:
+        if is_wanted(snapshot.step):
+            if (why := why_unsound(snapshot, values=_has_torch())) is None:
+                return snapshot
+            click.echo(f"outrider: step {snapshot.step} skipped: {why}", err=True)
+    return None
 
 
 def _show(root: Path, job: str | None, *, as_json: bool, verify: bool) -> int:

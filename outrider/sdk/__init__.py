@@ -9,8 +9,9 @@ from typing import TYPE_CHECKING, Any
 if TYPE_CHECKING:
     from outrider.sdk.attaching import attach
     from outrider.sdk.run import Run
+    from outrider.sdk.run_ids import run_id
 
-__all__ = ["Run", "attach"]
+__all__ = ["Run", "attach", "run_id"]
 
 
 def __getattr__(name: str) -> Any:
@@ -22,4 +23,8 @@ def __getattr__(name: str) -> Any:
         from outrider.sdk.run import Run
 
         return Run
+    if name == "run_id":
+        from outrider.sdk.run_ids import run_id
+
+        return run_id
     raise AttributeError(f"module 'outrider.sdk' has no attribute {name!r}")

@@ -1,7 +1,9 @@
 """`attach`: makes a `Run` from a script's objects and the environment."""
 
 import atexit
+import functools
 import io
+import math
 import sys
 import threading
 from collections.abc import Callable, Iterable, Mapping
@@ -9,6 +11,7 @@ from dataclasses import replace
 from types import TracebackType
 from typing import Any, Final, Literal
 
+from outrider.protocol import resume_trace
 from outrider.sdk.run import Run
 from outrider.sdk.settings import RankIdentity, RunOptions
 from outrider.sdk.state.training_state import TrainingState
@@ -40,6 +43,7 @@ def attach(
     always_copy: bool = False,
     keep: int = KEEP,
     shards: int = 1,
+    lr_scale: float = 1.0,
     peers: Mapping[str, tuple[int, str | None]] | None = None,
     place: RankIdentity | None = None,
     plan: RunOptions | None = None,
@@ -52,7 +56,8 @@ def attach(
     Args:
         model, optimizer, scheduler, scaler, extra: what is saved. Each is one object with
             `state_dict`, or a list or dict of them. That of `extra` may also have plain values
-            (numbers, text, tensors, lists, dicts), which `restore` writes back into it.
+            (numbers, text, tensors, lists, dicts), which `restore` writes back into it, and random
+            generators.
         data: has `state_dict()`, which returns the position and must be cheap, because it is called
             at the end of every step; and `load_state_dict`.
         sampler: has `epoch` and `set_epoch`.
@@ -69,6 +74,8 @@ def attach(
             step then survives when all ranks are killed, or the survivors are a step apart.
         keep: number of snapshots to keep, at least 1.
         shards: how many ranks together hold the state once; 1: each rank holds all of it (DDP).
+        lr_scale: the optimizers use this multiple of the rate that the script or a scheduler sets.
+            It is not saved, and holds for as long as the script passes it.
         peers: `address:port` -> (rank, address of its node), to find the rank that a transport
             error blames where its address alone does not tell.
         place, plan: used instead of the environment and of the options above (tests, launchers).
@@ -98,6 +105,7 @@ def attach(
         always_copy=always_copy,
         keep=keep,
         shards=shards,
+        lr_scale=lr_scale,
         saves_at_end=True,
     )
     while before_attach:
@@ -166,13 +174,21 @@ def _make_run(
     place: RankIdentity | None,
 ) -> Run:
     """Make the run; if the arguments are invalid, one that only watches."""
+    check = resume_trace.check_folder()
     try:
-        place = place or next_identity()
+        place = next_identity() if check or not place else place
         options = replace(options, keep=max(1, options.keep), shards=max(1, options.shards))
+        if not 0 <= options.lr_scale < math.inf:
+            raise ValueError(f"lr_scale is {options.lr_scale}, and must be 0 or more")
         state = TrainingState(**objects)
         attached = any(value is not None for value in objects.values())
         not_saved = state.why_not_saved() if attached else _NOTHING
-        return Run(state, place, options, not_saved=not_saved, peers=dict(peers or {}))
+        make: Callable[..., Run] = Run
+        if check and place.run == 1:
+            from outrider.sdk.checked_run import CheckedRun
+
+            make = functools.partial(CheckedRun, check)
+        return make(state, place, options, not_saved=not_saved, peers=dict(peers or {}))
     except Exception as error:  # a script may attach anything
         reason = " ".join(repr(error).split())[:300]
         return Run(

@@ -40,8 +40,10 @@ from outrider.sdk.state.loop_state import LoopState, StepCount
 from outrider.sdk.state.optimizers import has_hooks
 from outrider.sdk.state.randomness import RandomGenerators, SeedSource
 from outrider.sdk.state.rank_states import RankStates, proof_of
+from outrider.sdk.state.rate_scale import scale_rate
 from outrider.sdk.state.state_check import ReplicaCheck, StateHolders, next_record_step
 from outrider.sdk.state.training_state import TrainingState
+from outrider.sdk.state.unsaved_state import UnsavedState
 from outrider.sdk.watch import loader_time
 from outrider.sdk.watch.failures import SigtermListener, describe_failure
 from outrider.sdk.watch.odd_steps import OddSteps
@@ -75,6 +77,7 @@ class Run:
         plan: the job's options.
         copier, writer: copies of the state in memory, and on disk.
         loop: the small state around each step; for the integrations of frameworks.
+        unsaved: finds the script's objects that change and are not attached.
         changes: whether the trained parameters change.
         restored_from: `memory`, `partner`, `disk` or `archive`; empty: nothing was restored.
     """
@@ -110,6 +113,7 @@ class Run:
             )
         kept = None if not_saved else self._states
         self.loop = LoopState(state, self._random, kept, speaks=identity.slot == 0)
+        self.unsaved = UnsavedState(state, self._random)
         self._device_steps = DeviceSteps(self._device, state)
         #: The optimizer was captured in a graph, whose replays call no hook.
         self._replays = False
@@ -211,6 +215,9 @@ class Run:
                 optimizers = []
         hook = self._note_update if not_saved else self._before_optimizer
         self._hooks = [one.before_change(hook) for one in optimizers]
+        if options.lr_scale != 1:
+            scaled = (one.inner for one in state.optimizers.values() if has_hooks(one.inner))
+            self._hooks += [scale_rate(optimizer, options.lr_scale) for optimizer in scaled]
         self.changes = ParameterChanges(
             lambda: (tensor for one in optimizers for tensor in one.trained()), self._device
         )
@@ -507,7 +514,7 @@ class Run:
         # The first snapshot comes before the ranks are compared, and each state needs a writer.
         self._holders.expect(differ=self._ranks_differ() or most != -negated)
         self._copy_until_compared(differ=bool(may_differ))
-        self._periodic.schedule_next(at_once=bool(not_on_disk))
+        self._periodic.schedule_next(at_once=bool(not_on_disk) or self._resumer.needs_snapshot)
         self.restored_from = saved.source
         return saved.step
 
@@ -521,6 +528,14 @@ class Run:
         was_finished &= not run_identity.continues_any()
         yield from self.loop.epochs(count, was_finished=was_finished)
         self._ran_to_end = True
+
+    def enumerate(self, loader: Iterable[Any]) -> Iterator[tuple[int, Any]]:
+        """Do as the built-in `enumerate`, but in a resumed epoch count on from the saved batch.
+
+        Args:
+            loader: the one that was attached as `data`.
+        """
+        return self.loop.enumerate(loader)
 
     def _probe(self) -> list[float]:
         assert self.plan.probe is not None
@@ -700,6 +715,7 @@ class Run:
                 self._resumer.retire_later(self._progress.finished)
             if self._steps_begun.bit_count() == 1:  # after 1, 2, 4, 8, .. steps
                 self._look_for_changes()
+                self._look_for_unsaved_state()
             self.loop.step_begins()
             if self._publishes:
                 self._publish_state()
@@ -728,6 +744,11 @@ class Run:
         if why or (not self._runs_behind and stamp.why_other_values(groups)):
             self.copier.changes_between_steps = True
 
+    def _look_for_unsaved_state(self) -> None:
+        is_saved = self._resumer is not None and not self.not_saved
+        if is_saved and self.place.slot == 0 and not self._device.is_capturing():
+            self.unsaved.check(self._steps_begun)
+
     def _end_step(self) -> None:
         progress = self._progress
         step = progress.finished + 1
@@ -737,7 +758,7 @@ class Run:
                     self._step_copier.before_optimizer()
                 self._mark_moving()
             self._observe(step)
-            figures, nans = progress.pop_figures(self._state.learning_rate)
+            figures, nans = progress.pop_figures(self._learning_rate)
             ended = None
             if not self.copier.not_saved:
                 loss = _reported(figures, nans, _LOSS)
@@ -764,6 +785,9 @@ class Run:
         except Exception as error:  # monitoring must not stop the training
             progress.finished = step
             warn_once("end", f"error in monitoring of steps, training goes on: {error!r}")
+
+    def _learning_rate(self) -> float:
+        return self._state.learning_rate() * self.plan.lr_scale
 
     def _note_figures(self, step: int, loss: float | None, norm: float | None) -> None:
         samples = self._samples

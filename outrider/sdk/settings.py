@@ -11,6 +11,7 @@ from typing import Any, Literal
 
 from outrider import rank_environment
 from outrider.deprecation import renamed_fields, warn_renamed
+from outrider.protocol import resume_trace
 from outrider.protocol.launcher_notes import COPIES_VARIABLE
 from outrider.sdk.log import warn_once
 from outrider.snapshots.layout import job_folder, why_not_a_folder
@@ -61,7 +62,8 @@ class RankIdentity:
     @classmethod
     def from_environment(cls, environment: Mapping[str, str] | None = None) -> "RankIdentity":
         """Read the `OUTRIDER_*` variables and those of launchers (`outrider.rank_environment`)."""
-        table = os.environ if environment is None else environment
+        table = dict(os.environ if environment is None else environment)
+        resume_trace.isolate(table)
         for name in ("RANK", "WORLD_SIZE", "OUTRIDER_ATTEMPT"):
             _number(table, name, 0)
         rank = rank_environment.rank_of(table)[0] or 0
@@ -168,6 +170,7 @@ class RunOptions:
     always_copy: bool = False
     keep: int = KEEP
     shards: int = 1
+    lr_scale: float = 1.0
     saves_at_end: bool = False
     limits: Limits = field(default_factory=Limits)
 

@@ -1,4 +1,4 @@
-"""Convert a snapshot to the format of torch's distributed checkpoint (DCP). Needs torch.
+"""Convert a snapshot to torch's distributed checkpoint (DCP), or to safetensors. Needs torch.
 
 No process group is needed, because each shard says where its parts lie in the whole tensors. Names
 are those of `torch.distributed.checkpoint.state_dict.get_state_dict`:
@@ -10,8 +10,11 @@ Of DeepSpeed and Megatron the masters are exported as the parameters; Megatron's
 shapes of its own distributed checkpoints.
 """
 
+import contextlib
 import io
 import math
+import mmap
+import os
 import shutil
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
@@ -41,7 +44,16 @@ from outrider.errors import InputError
 from outrider.snapshots.errors import RestoreError
 from outrider.snapshots.manifest import Fragment
 from outrider.snapshots.restore import SnapshotSet
-from outrider.snapshots.shard import ShardContents, StateDict, TensorPart, mapped, read_shard
+from outrider.snapshots.shard import (
+    ShardContents,
+    ShardLayout,
+    StateDict,
+    TensorPart,
+    copy_pairs,
+    lay_out_plain,
+    mapped,
+    read_shard,
+)
 from outrider.snapshots.shard import checksums as tensor_checksums
 
 #: Offset of a part in the whole tensor.
@@ -169,12 +181,7 @@ def _export(snapshot: SnapshotSet, folder: Path, without: tuple[str, ...]) -> in
     writer.set_up_storage_writer(is_coordinator=True)
     checkpoint = _Checkpoint()
     results = []
-    owners = sorted({snapshot.owner(slot) for slot in range(snapshot.manifest["world_size"])})
-    for number, slot in enumerate(owners):
-        shard = snapshot.shard(slot)
-        contents = read_shard(snapshot.folder / shard["file"], without)
-        with mapped(snapshot.folder / shard["file"]) as data:
-            values, checksums = _named_values(contents, tensor_checksums(data, ("model/",)))
+    for number, (values, checksums) in enumerate(_values_by_shard(snapshot, without)):
         flat, paths = flatten_state_dict(values)
         checkpoint.paths.update(paths)
         plan = SavePlan(checkpoint.add(flat, checksums))
@@ -185,6 +192,83 @@ def _export(snapshot: SnapshotSet, folder: Path, without: tuple[str, ...]) -> in
     metadata = Metadata(checkpoint.entries, planner_data=checkpoint.paths)
     writer.finish(metadata, results)
     return sum(isinstance(one, TensorStorageMetadata) for one in checkpoint.entries.values())
+
+
+def export_safetensors(snapshot: SnapshotSet, path: Path) -> int:
+    """Write the models' weights and buffers as one safetensors file; return how many tensors.
+
+    The names are those of the model's `state_dict`; of several models, each after its own name. The
+    shards are read twice: for the header, which comes first, and for the values.
+
+    Raises:
+        InputError: the file exists or cannot be written.
+        RestoreError: the shards do not fit together.
+    """
+    if path.exists():
+        raise InputError("exists already", file=str(path))
+    checkpoint = _Checkpoint()
+    for weights, checksums in _weights_by_shard(snapshot):
+        checkpoint.add(weights, checksums)
+    _check_whole(checkpoint.entries)
+    shapes = {
+        name: torch.empty(entry.size, dtype=entry.properties.dtype, device="meta")
+        for name, entry in checkpoint.entries.items()
+    }
+    layout = lay_out_plain(shapes, {"format": "pt"})  # transformers asks for this entry
+    partial = path.with_name(f".{path.name}.{os.getpid()}")
+    try:
+        path.parent.mkdir(parents=True, exist_ok=True)
+        with partial.open("w+b") as file:
+            os.posix_fallocate(file.fileno(), 0, layout.total_bytes)
+            with mmap.mmap(file.fileno(), 0) as memory:
+                _fill(layout, memory, snapshot)
+        partial.replace(path)
+    except OSError as error:
+        raise InputError(f"cannot be written: {error.strerror}", file=str(path)) from None
+    finally:
+        with contextlib.suppress(OSError):
+            partial.unlink()
+    return len(shapes)
+
+
+def _fill(layout: ShardLayout, memory: mmap.mmap, snapshot: SnapshotSet) -> None:
+    names = [placed.name for placed in layout.tensors if placed.size]
+    targets = dict(zip(names, (pair[0] for pair in copy_pairs(layout, memory, 0)), strict=True))
+    written = set()  # of buffers that differ between ranks, the first rank's count
+    for weights, _ in _weights_by_shard(snapshot):
+        for name, value in weights.items():
+            for local, _, offset in _parts_of(value):
+                if local.numel() and (name, offset) not in written:
+                    written.add((name, offset))
+                    ends = map(sum, zip(offset, local.shape, strict=True))
+                    targets[name][tuple(map(slice, offset, ends))].copy_(local)
+
+
+def _weights_by_shard(
+    snapshot: SnapshotSet,
+) -> Iterator[tuple[Mapping[str, Any], Mapping[str, str]]]:
+    """Yield the models' tensors in each shard, and their checksums, without the prefix `model.`."""
+    for values, checksums in _values_by_shard(snapshot, ("optimizer",)):
+        flat = flatten_state_dict(values)[0]
+        yield (
+            {
+                name.removeprefix("model."): value
+                for name, value in flat.items()
+                if _parts_of(value)
+            },
+            {name.removeprefix("model."): checksum for name, checksum in checksums.items()},
+        )
+
+
+def _values_by_shard(
+    snapshot: SnapshotSet, without: tuple[str, ...]
+) -> Iterator[tuple[Mapping[str, Any], Mapping[str, str]]]:
+    """Yield `_named_values` of each shard that the snapshot has."""
+    for slot in sorted({snapshot.owner(slot) for slot in range(snapshot.manifest["world_size"])}):
+        path = snapshot.folder / snapshot.shard(slot)["file"]
+        with mapped(path) as data:
+            checksums = tensor_checksums(data, ("model/",))
+        yield _named_values(read_shard(path, without), checksums)
 
 
 def _check_whole(entries: Mapping[str, Any]) -> None:

@@ -10,11 +10,11 @@ from outrider.formats import refusal
 from outrider.snapshots import files
 from outrider.snapshots.errors import LaterReleaseError, SnapshotError
 from outrider.snapshots.fence import DAMAGE_ERRORS
-from outrider.snapshots.layout import RANK_STATES, step_folders
+from outrider.snapshots.layout import RANK_STATES, step_folders, step_name
 
 #: Folder with the snapshots that the last replay went back behind.
 SET_ASIDE: Final = "set-aside"
-#: Has a numbered folder with the later snapshots of each `restore(up_to=..)`. People remove them.
+#: Has a numbered folder with the later snapshots of each rollback. People remove them.
 RETIRED: Final = "retired"
 #: File with the `ReplayRecord`.
 REPLAYS: Final = "REPLAYS.json"
@@ -60,6 +60,12 @@ def retire(folder: Path, after: int) -> Path | None:
     target = next(name for name in names if not name.exists())
     _move_later(folder, after, target)
     return target
+
+
+def is_retired(folder: Path, step: int) -> bool:
+    """Return whether a snapshot of this step was retired, and the job's folder has none."""
+    name = step_name(step)
+    return not (folder / name).exists() and any((folder / RETIRED).glob(f"*/{name}"))
 
 
 def _has_later(folder: Path, after: int) -> bool:

@@ -13,6 +13,7 @@ from outrider.formats import refusal
 from outrider.snapshots.digest import unseal
 from outrider.snapshots.errors import LaterReleaseError, RestoreError, SnapshotError
 from outrider.snapshots.fence import DAMAGE_ERRORS, FenceRecord, read_fence
+from outrider.snapshots.going_back import is_retired
 from outrider.snapshots.layout import (
     FORMAT_VERSION,
     FORMATS_READ,
@@ -26,9 +27,15 @@ from outrider.snapshots.manifest_index import read_index
 
 #: What `read_set` raises for a damaged MANIFEST.
 MANIFEST_ERRORS: Final = (OSError, *DAMAGE_ERRORS, IndexError, AttributeError)
+EXPORT_ADVICE: Final = (
+    "start the job with as many ranks, or convert the snapshot with `outrider snapshots export`"
+)
 #: What must be equal to resume exactly, and what to do if it is not.
 _ADVICE: Final = {
-    "world_size": "start the job with as many ranks",
+    "world_size": (
+        "only DDP, FSDP2 and HSDP continue on another number of ranks, and not from the archive: "
+        + EXPORT_ADVICE
+    ),
     "threads": "call torch.set_num_threads with the same number, or sums come out different",
     "layout": "attach with the same `shards`",
     "rng": "attach with the same `seed` and `reseed`",
@@ -117,7 +124,7 @@ def usable_sets(root: Path | str, job: str, *, slot: int | None = None) -> Snaps
     newest = max((one.step for one in sets), default=-1)
     for step, fence in sorted(record.sets, reverse=True):
         path = job_folder(root, job) / step_name(step) / MANIFEST
-        if step <= newest or path.exists():
+        if step <= newest or path.exists() or is_retired(job_folder(root, job), step):
             continue
         # Whoever removes a whole folder wants to go back to an earlier step.
         where = damaged if path.parent.exists() else untrusted

@@ -21,6 +21,7 @@ from outrider.snapshots.layout import (
 )
 from outrider.snapshots.loss_spikes import before_spikes
 from outrider.snapshots.restore import usable_sets
+from outrider.snapshots.rollback import read_rollback
 from outrider.snapshots.soundness import mark_unsound
 
 #: Sound snapshots that are kept unless `attach` or `prune` say otherwise.
@@ -58,7 +59,9 @@ def prune(root: Path, job: str, fence: int, *, keep: int, step: int | None = Non
     if len(sound) < keep:
         return
     uploading = next((at for at, folder in folders if (folder / ARCHIVING).exists()), None)
-    held = before_spikes([one for one in folders if one[0] in sound])
+    held = {*before_spikes([one for one in folders if one[0] in sound])}
+    if (rollback := read_rollback(job_folder(root, job))) and not rollback.is_done:
+        held.add(rollback.step)  # the job runs on until it is restarted
     for at, folder in folders:
         if at < sound[keep - 1] and at != uploading and at not in held:
             (folder / MANIFEST).unlink(missing_ok=True)

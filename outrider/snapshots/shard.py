@@ -131,10 +131,14 @@ def lay_out(tree: StateDict, facts: ShardFacts | None = None) -> ShardLayout:
     """
     tensors: StateDict = {}
     skeleton = _encode(tree, "", tensors)
-    ordered = sorted(tensors.items(), key=lambda item: (-item[1].element_size(), item[0]))
     about = {"facts": facts, "digest": digest_kind()} if facts else {"facts": {}}
-    metadata = json.dumps({"tree": skeleton, **about})
-    header: dict[str, object] = {"__metadata__": {"outrider": metadata}}
+    return lay_out_plain(tensors, {"outrider": json.dumps({"tree": skeleton, **about})})
+
+
+def lay_out_plain(tensors: StateDict, metadata: dict[str, str]) -> ShardLayout:
+    """Lay out a safetensors file of these tensors. Raises SnapshotError for an unknown type."""
+    ordered = sorted(tensors.items(), key=lambda item: (-item[1].element_size(), item[0]))
+    header: dict[str, object] = {"__metadata__": metadata}
     at = 0
     offsets = []
     for name, tensor in ordered:
@@ -257,7 +261,9 @@ def read_shard(source: Path | memoryview, without: Collection[str] = ()) -> Shar
     try:
         with mapped(source) if isinstance(source, Path) else source[:] as data:
             entries, metadata, start = read_header(data, where)
-            tensors = {name: _tensor(data, start, entry) for name, entry in entries.items()}
+            tensors = {
+                name: tensor_view(data, start, entry).clone() for name, entry in entries.items()
+            }
         table = json.loads(metadata)
         tree = {key: one for key, one in table["tree"].items() if key not in without}
         return ShardContents(_decode(tree, tensors), table["facts"], tensors)
@@ -265,7 +271,8 @@ def read_shard(source: Path | memoryview, without: Collection[str] = ()) -> Shar
         raise RestoreError(f"{where}: not a complete shard: {error}") from None
 
 
-def _tensor(memory: memoryview, start: int, entry: _TensorEntry) -> Any:
+def tensor_view(memory: memoryview, start: int, entry: _TensorEntry) -> Any:
+    """Return a tensor of a shard whose tensors begin at `start`. It shares the memory."""
     import torch
 
     dtype = getattr(torch, _DTYPES[entry["dtype"]])
@@ -273,7 +280,7 @@ def _tensor(memory: memoryview, start: int, entry: _TensorEntry) -> Any:
     if low == high:
         return torch.empty(entry["shape"], dtype=dtype)
     raw = torch.frombuffer(memory, dtype=torch.uint8, count=high - low, offset=start + low)
-    return raw.view(dtype).view(entry["shape"]).clone()
+    return raw.view(dtype).view(entry["shape"])
 
 
 def read_header(data: memoryview, where: str) -> _Header:

@@ -8,16 +8,21 @@ import pytest
 from outrider.sdk import log
 
 NEED_TORCH = [
+    "test_check_resume.py",
+    "test_deliberate_changes.py",
     "test_memory_for_copies.py",
+    "test_other_world.py",
     "test_ordinary_loops.py",
     "test_parameter_changes.py",
     "test_randomness.py",
     "test_runs_and_lost_steps.py",
     "test_restore_options.py",
     "test_resume.py",
+    "test_rollback.py",
     "test_snapshots_before_spikes.py",
     "test_sdk_run.py",
     "test_step_copies.py",
+    "test_unsaved_state.py",
     "test_unseen_changes.py",
     "test_what_can_be_saved.py",
 ]

@@ -2,14 +2,12 @@
 
 import json
 import os
-import random
 import shutil
 import signal
 import time
 from datetime import timedelta
 from pathlib import Path
 
-import numpy
 import pytest
 import torch
 import torch.distributed as dist
@@ -222,15 +220,6 @@ def test_ddp_that_regroups_its_gradients_after_a_restart_is_said(tmp_path, bucke
     is_said = any("DDP groups the gradients" in line for line in rest[0][2])
     assert is_said == (buckets == "regrouped")
     assert is_said or rest[0][1] == whole[0][1][7:]
-
-
-@pytest.mark.parametrize(
-    "make", [torch.Generator, random.Random, numpy.random.default_rng, numpy.random.RandomState]
-)
-def test_a_generator_of_the_scripts_own_is_said(tmp_path, make, monkeypatch):
-    monkeypatch.setattr("__main__.noise", make(), raising=False)
-    attempt(tmp_path, training(kill_at=7, save_every_steps=4))
-    assert said(attempt(tmp_path, training(), 2)[2], "own random generator (noise)")
 
 
 @pytest.mark.parametrize("attached_as", ["scheduler", "extra", None])

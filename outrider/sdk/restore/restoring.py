@@ -16,6 +16,7 @@ from typing import Final, Literal, NamedTuple
 from outrider.protocol.area import CopyArea, SharedFile
 from outrider.protocol.copy_wire import fetch_copy
 from outrider.sdk.log import warn_once
+from outrider.sdk.restore.resharding import old_slots, with_slot
 from outrider.sdk.save.snapshotter import NotifySnapshot
 from outrider.sdk.settings import RankIdentity
 from outrider.snapshots.archive import Archive, ArchiveError
@@ -25,6 +26,7 @@ from outrider.snapshots.holders import LAST_HOLDERS, Holders, read_holders, remo
 from outrider.snapshots.layout import job_folder
 from outrider.snapshots.manifest import RankFacts
 from outrider.snapshots.restore import SnapshotSet, check_fit, usable_sets, why_unfit
+from outrider.snapshots.rollback import Rollback, read_rollback
 from outrider.snapshots.shard import read_facts
 from outrider.snapshots.shard_digests import shard_matches
 from outrider.snapshots.soundness import (
@@ -45,16 +47,18 @@ class SavedState(NamedTuple):
 
     Attributes:
         snapshot: that the shard belongs to; None: the step was in memory only.
+        is_resharded: the snapshot is of another number of ranks, and `shard` one of theirs.
     """
 
     step: int
     source: Source
     shard: Path | memoryview
     snapshot: SnapshotSet | None = None
+    is_resharded: bool = False
 
     def differs(self, slot: int) -> bool:
         """Return whether a slot may have held another state than slot 0."""
-        if self.snapshot is None:
+        if self.snapshot is None or self.is_resharded:
             return True
         classes = self.snapshot.manifest.get("classes", ())
         return slot < len(classes) and classes[slot] != 0
@@ -68,6 +72,7 @@ class StateFinder(contextlib.ExitStack):
         facts: of this rank; None: it loads nothing, but takes part in the collectives.
         notify: notifies the agent of damaged snapshots.
         previous: the copy area of this slot's last attempt on this node; empty: none.
+        reshards: this job can load the snapshot of another number of ranks.
     """
 
     def __init__(
@@ -76,8 +81,11 @@ class StateFinder(contextlib.ExitStack):
         facts: RankFacts | None,
         notify: NotifySnapshot,
         previous: SharedFile,
+        *,
+        reshards: bool = False,
     ) -> None:
         super().__init__()
+        self._reshards = reshards
         assert identity.root is not None
         self._identity = identity
         self._root = identity.root
@@ -241,6 +249,11 @@ class StateFinder(contextlib.ExitStack):
         for snapshot in candidates:
             if snapshot.folder in self._sound:
                 return self._sound[snapshot.folder]
+            is_other_world = snapshot.manifest["world_size"] != self._identity.world
+            if is_other_world and self._reshards and source == "disk":
+                if found := self._of_other_world(snapshot):
+                    return self._sound.setdefault(snapshot.folder, found)
+                continue
             known = [one for one in self._slots if one < snapshot.manifest["world_size"]]
             copy = self._same_in_memory(snapshot) if slot in known else None
             why = find_repeated(snapshot, known) if copy else why_unsound(snapshot, known)
@@ -252,6 +265,17 @@ class StateFinder(contextlib.ExitStack):
             self._skip(snapshot.step, why)
             mark_unsound(snapshot.folder, why)
         return None
+
+    def _of_other_world(self, snapshot: SnapshotSet) -> SavedState | None:
+        """Check this rank's share of the old shards, and return the first; None: one is damaged."""
+        if why := _why_share_unsound(snapshot, self._identity):
+            self._skip(snapshot.step, why)
+            mark_unsound(snapshot.folder, why)
+            return None
+        slot = _share_of(snapshot, self._identity)[0]
+        snapshot = with_slot(snapshot, slot)
+        path = snapshot.folder / snapshot.shard(slot)["file"]
+        return SavedState(snapshot.step, "disk", path, snapshot, is_resharded=True)
 
     def _skip(self, step: int, why: str) -> None:
         if why not in self._damaged:
@@ -291,6 +315,41 @@ class StateFinder(contextlib.ExitStack):
             raise RestoreError(f"there is no snapshot here, and no access to {error}") from None
 
 
+def _share_of(snapshot: SnapshotSet, identity: RankIdentity) -> range:
+    return old_slots(identity.slot, identity.world, snapshot.manifest["world_size"])
+
+
+def _why_share_unsound(snapshot: SnapshotSet, identity: RankIdentity) -> str | None:
+    """Return what is wrong with this rank's share of another world's shards; None: nothing."""
+    checked = set()
+    for slot in _share_of(snapshot, identity):
+        part = with_slot(snapshot, slot)
+        if part.owner(slot) not in checked and (why := why_unsound(part, [slot])):
+            return why
+        checked.add(part.owner(slot))
+    return None
+
+
+def agreed_rollback(identity: RankIdentity) -> Rollback | None:
+    """Return the rollback that limits this restore, as slot 0 reads it. Collective.
+
+    Raises:
+        RestoreError: the request cannot be read.
+    """
+    assert identity.root is not None
+    rollback = None
+    if identity.slot == 0 or not has_process_group(identity.world):
+        try:
+            rollback = read_rollback(job_folder(identity.root, identity.job))
+        except SnapshotError:
+            highest([-1, 0, 1], identity.world)
+            raise
+    step, is_done, has_failed = highest([*(rollback or (-1, 0)), 0], identity.world)
+    if has_failed:
+        raise RestoreError("rank 0 cannot read the job's rollback: its log says why")
+    return Rollback(step, bool(is_done)) if step >= 0 else None
+
+
 def _only_slot(identity: RankIdentity) -> int | None:
     """Return the slot whose part of a MANIFEST this rank reads; None: it checks all of it."""
     return identity.slot if identity.slot and has_process_group(identity.world) else None
@@ -320,6 +379,8 @@ def newest_sound_step(identity: RankIdentity, previous: SharedFile = "") -> int 
 
     For a single process, a copy in its launcher's area or in the agent's, `previous`, counts too.
 
+    After a rollback, no later step counts.
+
     Collective, if there is a process group: then each rank reads its own shard only.
     """
     if identity.root is None:
@@ -327,11 +388,14 @@ def newest_sound_step(identity: RankIdentity, previous: SharedFile = "") -> int 
     together = has_process_group(identity.world)
 
     def is_sound(one: SnapshotSet) -> bool:
+        if one.manifest["world_size"] != identity.world and together:
+            return not _why_share_unsound(one, identity)
         slots = range(one.manifest["world_size"])
         return not why_unsound(one, [at for at in slots if at == identity.slot or not together])
 
     sets = usable_sets(identity.root, identity.job, slot=_only_slot(identity)).sets
-    step = sys.maxsize
+    rollback = agreed_rollback(identity)
+    step = limit = sys.maxsize if rollback is None else rollback.step
     largest = None
     while step != largest:
         own = next((one.step for one in sets if one.step <= step and is_sound(one)), -1)
@@ -339,10 +403,13 @@ def newest_sound_step(identity: RankIdentity, previous: SharedFile = "") -> int 
     if identity.world == 1 and identity.attempt > 1:
         for copy in _copies_in([previous, identity.copies], identity):
             assert isinstance(copy.shard, memoryview)
-            if not why_not_finite(read_facts(copy.shard), copy.shard, moments=True):
+            facts = read_facts(copy.shard)
+            is_usable = copy.step <= limit and facts["world_size"] == 1
+            if is_usable and not why_not_finite(facts, copy.shard, moments=True):
                 step = max(step, copy.step)
     if step < 0 and identity.archive:
-        own = max(Archive(identity.archive, identity.job).steps(), default=-1)
+        archived = Archive(identity.archive, identity.job).steps()
+        own = max((found for found in archived if found <= limit), default=-1)
         step, _ = extremes(own, identity.world)
     return step if step >= 0 else None
 

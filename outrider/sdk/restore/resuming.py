@@ -9,9 +9,16 @@ from pathlib import Path
 from outrider.protocol.area import SharedFile
 from outrider.sdk.log import info, warn_once
 from outrider.sdk.restore.lost_steps import report_start
+from outrider.sdk.restore.other_world import resume_on_other_world
 from outrider.sdk.restore.own_state import find_own_state
 from outrider.sdk.restore.replays import ReplayOrder, Replays
-from outrider.sdk.restore.restoring import SavedState, StateFinder, extremes, on_all_ranks
+from outrider.sdk.restore.restoring import (
+    SavedState,
+    StateFinder,
+    agreed_rollback,
+    extremes,
+    on_all_ranks,
+)
 from outrider.sdk.restore.resume_check import (
     LossCheck,
     probe_output,
@@ -21,9 +28,10 @@ from outrider.sdk.restore.resume_check import (
 from outrider.sdk.save.recorder import Recorder
 from outrider.sdk.save.snapshotter import FINAL, RankContext
 from outrider.sdk.state import run_identity
+from outrider.sdk.state.loader_positions import has_position
 from outrider.sdk.state.loop_state import LoopState
 from outrider.sdk.state.randomness import RandomGenerators
-from outrider.sdk.state.rank_states import RankStates, proof_of
+from outrider.sdk.state.rank_states import Parts, RankStates, proof_of
 from outrider.sdk.state.training_state import TrainingState
 from outrider.sdk.watch.progress import Boundary
 from outrider.snapshots.archive import Archive
@@ -32,6 +40,7 @@ from outrider.snapshots.fence import raise_fence
 from outrider.snapshots.going_back import retire
 from outrider.snapshots.layout import job_folder, next_loss_name
 from outrider.snapshots.manifest import RankFacts, ShardFacts
+from outrider.snapshots.rollback import Rollback, write_rollback
 from outrider.snapshots.run_record import read_record
 from outrider.snapshots.shard import ShardContents, lay_out, read_shard
 
@@ -41,6 +50,7 @@ class Resumer:
 
     Attributes:
         was_finished: the run had been marked as finished.
+        needs_snapshot: the next step is to be saved at once, as the first of a new line of steps.
         replayed: the steps that this attempt runs again by the site's order; None: none.
         skipped: first and last step of each run of steps that the job skips.
     """
@@ -69,6 +79,8 @@ class Resumer:
         self._report_mismatch = report_mismatch
         self._reported = False
         self.was_finished = False
+        self.needs_snapshot = False
+        self._rollback: Rollback | None = None
         self.replayed: range | None = None
         self.skipped: list[tuple[int, int]] = []
         #: Digest of the restored state's newest fingerprint: equal on ranks that hold the same.
@@ -105,7 +117,20 @@ class Resumer:
             with contextlib.suppress(OSError):
                 raise_fence(identity.root, identity.job, identity.fence)
         replays = Replays(identity, job_folder(identity.root, identity.job), order)
-        with StateFinder(identity, facts, self._context.notify, previous) as finder:
+        self._rollback = agreed_rollback(identity)
+        if self._rollback is not None:
+            last = min(self._rollback.step, steps.stop - 1)
+            if steps.start > last + 1:
+                info(
+                    f"the script's own checkpoint has steps after the rollback to step {last}: "
+                    "remove it, or a later start continues from it again",
+                    always=identity.slot == 0,
+                )
+            steps = range(steps.start if steps.start <= last else 0, last + 1)
+            rolls_back |= not self._rollback.is_done
+        notify = self._context.notify
+        reshards = self._state.is_data_parallel(identity.world)
+        with StateFinder(identity, facts, notify, previous, reshards=reshards) as finder:
             try:
                 saved = self._find(finder, replays, steps)
             except StaleFenceError as stale:
@@ -125,6 +150,7 @@ class Resumer:
         assert facts is not None
         self._check_run(contents.facts, facts)
         self._load(saved, contents)
+        self.needs_snapshot = self._rollback is not None or saved.is_resharded
         on_disk = saved.snapshot if saved.source != "archive" else None
         if on_disk:
             self._context.progress.restored_on_disk = saved.step
@@ -138,7 +164,8 @@ class Resumer:
             verify_s=round(verified - began, 4),
             load_s=round(time.monotonic() - verified, 4),
         )
-        self._check_restored(saved, contents)
+        if not saved.is_resharded:  # the recorded tensors, losses and outputs are other ranks'
+            self._check_restored(saved, contents)
         info(
             f"restored step {saved.step} from {saved.source}"
             + (f" ({on_disk.folder})" if on_disk else ""),
@@ -147,6 +174,8 @@ class Resumer:
         self.report(saved.step + 1, self._why_not_later(saved, finder), together=True)
         if identity.slot == 0 and saved.source == "archive":
             self._report_unknown_loss(saved)
+        if saved.is_resharded:
+            return saved
         self._loop.say_conditions()
         owner = contents.facts.get("slot", identity.slot)
         buffers = contents.facts.get("buffers", ())
@@ -192,12 +221,14 @@ class Resumer:
         up_to = steps.stop - 1
         later = finder.later_steps(up_to)
         reached = max([*later, self._recorded_step()])
-        if (reached := extremes(reached, identity.world)[1]) <= up_to:
+        reached = extremes(reached, identity.world)[1]
+        if reached <= up_to and self._rollback is None:
             return
         if is_lost and not steps.start:
             oldest = f"the oldest is of step {later[0]}" if later else "there is none"
+            request = f"rollback to step {up_to}" if self._rollback else f"restore(up_to={up_to})"
             raise RestoreError(
-                f"restore(up_to={up_to}): the job had finished step {reached}, and no snapshot in "
+                f"{request}: the job had finished step {reached}, and no snapshot in "
                 f"{self._folder()} is that old: {oldest}. Choose a later step, or set OUTRIDER_JOB "
                 "to another name to start from scratch"
             )
@@ -229,13 +260,16 @@ class Resumer:
             return
         try:
             if (target := retire(self._folder(), step)) is not None:
+                advice = ". Remove `up_to` from the script, or each restart goes back again"
                 info(
-                    f"the snapshots after step {step} are now in {target}. Remove `up_to` from the "
-                    "script, or each restart goes back again",
+                    f"the snapshots after step {step} are now in {target}"
+                    + ("" if self._rollback else advice),
                     always=True,
                 )
             if identity.archive:
                 Archive(identity.archive, identity.job).retire(step)
+            if self._rollback is not None:
+                write_rollback(self._folder(), Rollback(max(step, 0), is_done=True))
         except (OSError, SnapshotError) as error:
             warn_once("going back", f"a later start may resume from the wrong step: {error}")
 
@@ -264,6 +298,8 @@ class Resumer:
             return f"its state is not saved, because {why}"
         if self._wrong_step is not None:
             return f"step {self._wrong_step} went wrong"
+        if self._rollback is not None:
+            return f"the job was rolled back to step {self._rollback.step}"
         if self._up_to is not None:
             return f"the script calls restore(up_to={self._up_to})"
         if saved and saved.source == "archive":
@@ -303,7 +339,8 @@ class Resumer:
         if not run_identity.continues_any():
             raise RestoreError(
                 f"{text}. For a new run, set OUTRIDER_JOB to another name. To continue that one, "
-                f"with its weights and learning rate, set {variable}=1"
+                f"with its weights and learning rate, set {variable}=1; attach(lr_scale=..) then "
+                "changes the rate"
             )
         info(
             f"{text}. It is continued with its weights and learning rate, because of {variable}",
@@ -315,18 +352,32 @@ class Resumer:
         identity = self._identity
         generators = self._generators
         generators.adopt(facts["rng"])
-        # The shard may be that of a replica, which has other seeds.
-        seeds = saved.snapshot.manifest.get("seeds") if saved.snapshot else None
-        generators.seeds = dict(seeds[identity.slot] if seeds else facts.get("seeds", {}))
-        resume, own = find_own_state(identity, saved, contents, self._states, generators)
+        own: Parts = {}
+        if saved.snapshot is not None and saved.is_resharded:
+            generators.seeds = dict(facts.get("seeds", {}))
+            tree, resume = resume_on_other_world(
+                identity,
+                saved.snapshot,
+                contents,
+                self._state,
+                generators,
+                is_framework=self._loop.framework,
+            )
+        else:
+            # The shard may be that of a replica, which has other seeds.
+            seeds = saved.snapshot.manifest.get("seeds") if saved.snapshot else None
+            generators.seeds = dict(seeds[identity.slot] if seeds else facts.get("seeds", {}))
+            resume, own = find_own_state(identity, saved, contents, self._states, generators)
         end = resume.end
         small = end.get("small", {})
         self._state.load(tree, resume.position, end["epoch"])
         if facts.get("slot", identity.slot) != identity.slot:
             self._state.load_small(small, small)
-        if self._loop.passes is None and not (generators.reseeds or self._loop.framework):
-            # A loader inside the script's own object draws a seed when it makes its iterator, which
-            # the first run did long before. torchdata makes it when asked for the position.
+        is_wrapped = self._loop.passes is None and has_position(resume.position)
+        if is_wrapped and not (generators.reseeds or self._loop.framework):
+            # torchdata's loader inside the script's own object draws a seed when it makes its
+            # iterator, which the first run did long before. It does so when asked for its position.
+            # Other loaders are not asked between `load_state_dict` and their next batch.
             self._state.record_step_end()
         if tree.get("rng"):  # format 1
             generators.load(tree["rng"])

@@ -10,17 +10,19 @@ epoch). So they are recorded at up to three moments, and set again when the scri
 """
 
 import contextlib
-from collections.abc import Callable, Iterator
+import itertools
+from collections.abc import Callable, Iterable, Iterator
 from typing import Any, Final, NamedTuple, TypedDict
 
 from outrider.sdk.log import info, warn_once
-from outrider.sdk.state import loader_hooks
+from outrider.sdk.state import loader_hooks, loader_positions
+from outrider.sdk.state.counted_passes import CountedPasses
 from outrider.sdk.state.fetched_ahead import FetchedAhead, Place
 from outrider.sdk.state.frozen import NotSmallError, freeze, freeze_plain, thaw
 from outrider.sdk.state.passes import OrderOnly, Passes
 from outrider.sdk.state.randomness import RandomGenerators, RandomState
 from outrider.sdk.state.rank_states import Parts, RankStates
-from outrider.sdk.state.resume_conditions import open_conditions
+from outrider.sdk.state.resume_conditions import open_conditions, shuffle_buffer
 from outrider.sdk.state.run_identity import CONTINUE_VARIABLE
 from outrider.sdk.state.sample_order import Order
 from outrider.sdk.state.small_objects import SmallValues
@@ -41,6 +43,7 @@ class End(TypedDict, total=False):
         orders: of the current pass of each loader.
         ahead: the generators before each batch that was fetched ahead.
         fetches: the arguments of `FetchedAhead`.
+        batches: of the current pass of a loader that is not torchdata's.
     """
 
     random: RandomState
@@ -55,6 +58,7 @@ class End(TypedDict, total=False):
     leaves_passes: bool
     ahead: list[RandomState]
     fetches: tuple[int | None, int, bool]
+    batches: int
 
 
 class Moment(NamedTuple):
@@ -80,6 +84,7 @@ class Resume(NamedTuple):
     Attributes:
         moments: by part, those that all ranks have.
         knows_random: every rank has its own generators in `next`.
+        is_exact: False if a line has said already that the job does not continue as it was.
     """
 
     step: int
@@ -87,6 +92,7 @@ class Resume(NamedTuple):
     end: End
     moments: dict[str, Moment]
     knows_random: bool
+    is_exact: bool = True
 
 
 def read_moments(parts: Parts) -> dict[str, Moment]:
@@ -129,6 +135,9 @@ class LoopState:
         if states is not None and loader_hooks.can_observe(state.data):
             self.passes = Passes(state.data, state.sampler, generators, self)
             self._observers.append(self.passes)
+        self._counted: CountedPasses | None = None
+        if states is not None and not self.passes and CountedPasses.can_observe(state.data):
+            self._counted = CountedPasses(state.data)
         self._end: End = {}
         #: The parts of the last step, while later ones may be added.
         self._parts: Parts | None = None
@@ -178,6 +187,8 @@ class LoopState:
         self._parts = self._resume = None
         for observer in self._observers:
             loader_hooks.forget(observer)
+        if self._counted is not None:
+            self._counted.close()
 
     # Recording.
 
@@ -208,6 +219,8 @@ class LoopState:
                 end["ahead"] = [one.random for one in ahead]
                 is_sure &= ahead[0].passes == ahead[-1].passes
             end["fetches"] = (passes.ahead.depth, passes.ahead.per_step, is_sure)
+        if self._counted is not None:
+            end["batches"] = self._counted.batches
         end["epoch"] = None if epoch is None else int(epoch)
         if position is not None and self._keeps_position:
             self._keeps_position = False
@@ -291,17 +304,20 @@ class LoopState:
         end = resume.end
         self._resume = resume
         self._restored = facts
+        self._speaks &= resume.is_exact
         self._scheduler_step = self._state.scheduler_step()
         self.counted_epoch = end.get("counted_epoch")
         self.orders = end.get("orders", [])
         for observer, order in zip(self._observers, self.orders, strict=False):
             observer.order = order
         self.at_saved_step()
+        if self._counted is not None and resume.position is not None:
+            self._counted.resume(resume.position, end.get("batches", 0))
         if (passes := self.passes) is not None and resume.position is not None:
             random = end.get("random", {})
             ahead = end.get("ahead", [])
             place = Place(
-                resume.position,
+                loader_positions.fitted(resume.position, passes.loader),
                 end.get("epoch"),
                 end.get("passes", 0),
                 passes.order,
@@ -328,8 +344,39 @@ class LoopState:
             )
 
     def _say_open_conditions(self, facts: ShardFacts) -> None:
-        for condition in open_conditions(self._state, self._generators, facts):
+        for condition in open_conditions(self._state, facts):
             self.doubt(condition)
+        if buffer := shuffle_buffer(self._state.data):
+            self.doubt(
+                f"the stream shuffles through a buffer ({buffer}) whose samples are not part of "
+                "its position: those that were in it are skipped",
+                certain=True,
+            )
+        if self._speaks and self._has_new_rate():
+            warn_once(
+                "new rate",
+                "the script has set the learning rate after restore(), but its scheduler may "
+                "overwrite it in its next step. attach(lr_scale=..) changes the rate for good",
+            )
+
+    def _has_new_rate(self) -> bool:
+        """Return whether the rates are none of the recorded ones, while no scheduler has moved."""
+        resume = self._resume
+        if resume is None or not self._state.others["scheduler"]:
+            return False
+        end = resume.end.get("small", {})
+        recorded = [end, *({**end, **moment.small} for moment in resume.moments.values())]
+        now = self._state.small.capture()
+        changes = [{kind for kind, _ in _changed(now, small)} - {"extra"} for small in recorded]
+        return all(changes) and {"optimizer"} in changes
+
+    def enumerate(self, loader: Iterable[Any]) -> Iterator[tuple[int, Any]]:
+        """Yield each batch of a pass with its number in the whole pass."""
+        batches = iter(loader)
+        counted = self._counted if loader is self._state.data else None
+        first = getattr(batches, "_num_yielded", 0)
+        for index, batch in zip(itertools.count(first), batches):
+            yield (index if counted is None else counted.batches - 1), batch
 
     def at_saved_step(self) -> None:
         """Set the generators as they were at the end of the restored step, if there is one."""
@@ -457,6 +504,8 @@ class LoopState:
             count = min(count, first + 1)
             if self.passes is not None:
                 self.passes.is_over = True
+        if self._counted is not None:
+            self._counted.repeats_epoch = True
         if self.passes is not None:
             self.passes.knows_epoch = True
             if self.counted_epoch is None:  # saved by a script with a loop of its own

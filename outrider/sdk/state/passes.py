@@ -11,9 +11,10 @@ from collections.abc import Callable
 from typing import Any, Final, Protocol
 
 from outrider.sdk.log import warn_once
-from outrider.sdk.state import loader_hooks
+from outrider.sdk.state import loader_hooks, loader_positions
 from outrider.sdk.state.fetched_ahead import FetchedAhead, Place
 from outrider.sdk.state.randomness import RandomGenerators, RandomState
+from outrider.sdk.state.resume_conditions import enumerates_batches
 from outrider.sdk.state.sample_order import Order, drawing, own_generators
 from outrider.sdk.state.training_state import detached
 from outrider.sdk.state.twisters import TorchState
@@ -62,7 +63,8 @@ class OrderOnly:
 
     def iterate(self, plain: Callable[[], Any]) -> Any:
         """Make the iterator of a new pass, or of the one whose position was loaded."""
-        if self.loader.next_iter_state is not None:
+        if (position := self.loader.next_iter_state) is not None:
+            self.loader.next_iter_state = loader_positions.fitted(position, self.loader)
             return self._repeat(plain)
         if self.loop is not None:
             self.loop.pass_begins()
@@ -295,6 +297,11 @@ class Passes(OrderOnly):
         if self.is_over and not self._is_at_end():
             self.is_over = False
             return iter(())
+        if iterator._num_yielded and not self.gave_nothing and enumerates_batches():
+            self.loop.doubt(
+                "the training does not use the index from `enumerate(loader)`, which begins at 0 "
+                "again within this epoch; `run.enumerate(loader)` continues it"
+            )
         if shift:
             self.loop.doubt(f"the sampler's epoch is {epoch}, and was {saved.epoch}", certain=True)
         elif self.leaves_passes:

@@ -4,14 +4,25 @@ They are read from the script's own dict or list, and a restore writes them back
 """
 
 from collections.abc import Collection, Mapping, MutableMapping, Sequence
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from outrider.sdk.log import warn_once
+from outrider.sdk.state.generator_state import GeneratorState, is_generator
 from outrider.snapshots.errors import SnapshotError
 from outrider.snapshots.shard import StateDict, lay_out
 
 #: Their name among the objects in `extra`.
 PLAIN: Final = "(plain values)"
+#: Begins the names of what an integration adds to `extra`. A snapshot may have more or fewer of
+#: these than are attached: the integration reports what that means.
+FRAMEWORK_PREFIX: Final = "framework: "
+
+
+class FrameworkExtra(NamedTuple):
+    """An integration's value for `extra`: its own objects by name, and the script's `extra`."""
+
+    objects: Mapping[str, Any]
+    script: Any = None
 
 
 class PlainValues:
@@ -53,8 +64,10 @@ def extra_objects(extra: Any) -> dict[str, Any]:
     """Return what is saved of `extra` by name, and log what cannot be saved."""
     if extra is None:
         return {}
-    if hasattr(extra, "state_dict"):
-        return {"main": extra}
+    if isinstance(extra, FrameworkExtra):
+        return {**extra.objects, **extra_objects(extra.script)}
+    if hasattr(extra, "state_dict") or is_generator(extra):
+        return {"main": _with_state_dict(extra)}
     if not isinstance(extra, Mapping | Sequence) or isinstance(extra, str | bytes):
         _refuse("`extra`", f"a {type(extra).__name__} has no state_dict")
         return {}
@@ -63,8 +76,8 @@ def extra_objects(extra: Any) -> dict[str, Any]:
     objects = {}
     left_out = set()
     for key, one in items.items():
-        if hasattr(one, "state_dict"):
-            objects[key if isinstance(extra, Mapping) else str(key)] = one
+        if hasattr(one, "state_dict") or is_generator(one):
+            objects[key if isinstance(extra, Mapping) else str(key)] = _with_state_dict(one)
         elif not is_mutable:
             _refuse(f"`extra[{key!r}]`", f"a restore cannot write into a {type(extra).__name__}")
         elif why := _why_not_plain(one):
@@ -75,6 +88,10 @@ def extra_objects(extra: Any) -> dict[str, Any]:
     if is_mutable and (len(left_out) < len(items) or not items):
         objects[PLAIN] = PlainValues(extra, left_out)
     return objects
+
+
+def _with_state_dict(value: Any) -> Any:
+    return GeneratorState(value) if is_generator(value) else value
 
 
 def _items(container: Any) -> dict[Any, Any]:

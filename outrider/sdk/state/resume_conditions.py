@@ -1,26 +1,24 @@
 """What the attached objects need for an exact resume, beyond the state that is restored."""
 
+import itertools
+import linecache
+import re
 import sys
+import traceback
 from collections.abc import Iterator
 from typing import Any, Final
 
-from outrider.sdk.state.randomness import RandomGenerators
+from outrider.sdk.state.plain_values import FRAMEWORK_PREFIX
 from outrider.sdk.state.training_state import TrainingState
-from outrider.sdk.state.twisters import TorchState
 from outrider.snapshots.manifest import ShardFacts
 
-#: Module and name of the classes of generators that a script can make for itself.
-_GENERATORS: Final = {
-    ("torch._C", "Generator"),
-    ("numpy.random._generator", "Generator"),
-    ("numpy.random.mtrand", "RandomState"),
-    ("random", "Random"),
-}
+#: Parts of a stream that are searched.
+_STAGES_MAX: Final = 64
+#: A call without a start value.
+_ENUMERATE: Final = re.compile(r"(?<![\w.])enumerate\((?:[^,()]|\([^()]*\))*\)")
 
 
-def open_conditions(
-    state: TrainingState, generators: RandomGenerators, saved: ShardFacts
-) -> Iterator[str]:
+def open_conditions(state: TrainingState, saved: ShardFacts) -> Iterator[str]:
     """Yield what completes "the resume is exact only if", as the first step after it begins."""
     if saved.get("overwritten"):
         yield (
@@ -43,23 +41,54 @@ def open_conditions(
             "the learning rate follows from the step's number: the optimizer has a scheduler that "
             "was not attached, and starts again; pass it as `scheduler=`"
         )
-    if names := _generators_of_script(generators):
-        yield (
-            f"the script's own random generator ({', '.join(names)}) is not used in training, or "
-            "is saved by an object in `extra`"
-        )
     if any(map(_regroups_gradients, state.given_models.values())):
         yield (
             "the order of sums does not matter: DDP groups the gradients of its first pass in "
             "another way than later ones, which changes last bits. `find_unused_parameters=True` "
             "keeps one order"
         )
+    if names := state.not_in_snapshot:
+        yield f"`extra` ({', '.join(map(str, names))}) may start over: it was not saved"
     small = state.small.capture()
-    if large := [name for name in state.others["extra"] if ("extra", name) not in small]:
+    own = [name for name in state.others["extra"] if not str(name).startswith(FRAMEWORK_PREFIX)]
+    if large := [name for name in own if ("extra", name) not in small]:
         yield (
             f"`extra` ({', '.join(large)}) changes only inside `run.step()`: an update between two "
             "steps may be missing"
         )
+
+
+def shuffle_buffer(loader: Any) -> str:
+    """Return the name of a part of a loader's stream that shuffles through a buffer, or empty.
+
+    A stream that keeps a position of its own is not read again from its start, and libraries leave
+    the buffer out of that position: it may hold gigabytes.
+    """
+    stream = getattr(loader, "__dict__", {}).get("dataset")
+    stages = [stream] if hasattr(type(stream), "state_dict") else []
+    for stage in stages:
+        attributes = getattr(stage, "__dict__", {})
+        if "shuffl" in type(stage).__name__.lower() and "buffer_size" in attributes:
+            return type(stage).__name__
+        values = (each for one in attributes.values() for each in _items(one))
+        inner = [
+            one for one in values if hasattr(type(one), "__iter__") and hasattr(one, "__dict__")
+        ]
+        stages += inner[: _STAGES_MAX - len(stages)]
+    return ""
+
+
+def enumerates_batches() -> bool:
+    """Return whether the line of the script that is running calls the built-in `enumerate`."""
+    frames = (frame for frame, _ in traceback.walk_stack(sys._getframe()))
+    own = (one for one in frames if not str(one.f_globals.get("__name__")).startswith("outrider."))
+    lines = (linecache.getline(one.f_code.co_filename, one.f_lineno) for one in own)
+    # A progress bar or a prefetcher may be between the loop and the loader.
+    return any(map(_ENUMERATE.search, itertools.islice(lines, 2)))
+
+
+def _items(value: Any) -> list[Any]:
+    return value[:_STAGES_MAX] if type(value) is list else [value]
 
 
 def _lacks_scheduler(state: TrainingState) -> bool:
@@ -69,19 +98,6 @@ def _lacks_scheduler(state: TrainingState) -> bool:
         return False
     groups = (getattr(one.inner, "param_groups", ()) for one in state.optimizers.values())
     return any("initial_lr" in group for each in groups for group in each)
-
-
-def _generators_of_script(recorded: RandomGenerators) -> list[str]:
-    """Return the script's global variables that hold a generator which is not recorded.
-
-    Local ones are not looked at: to read a frame's variables keeps their values alive.
-    """
-    known = {id(one.generator) for one in recorded.of_loaders if isinstance(one, TorchState)}
-    return sorted(
-        name
-        for name, one in list(vars(sys.modules["__main__"]).items())
-        if (type(one).__module__, type(one).__name__) in _GENERATORS and id(one) not in known
-    )
 
 
 def _regroups_gradients(model: Any) -> bool:

@@ -11,7 +11,7 @@ from outrider.sdk.log import info, warn_once
 from outrider.sdk.state import sharding, state_check
 from outrider.sdk.state.master_weights import PlainAttributes, adapt_optimizer
 from outrider.sdk.state.optimizers import AttachedOptimizer
-from outrider.sdk.state.plain_values import PLAIN, extra_objects
+from outrider.sdk.state.plain_values import FRAMEWORK_PREFIX, PLAIN, extra_objects
 from outrider.sdk.state.randomness import SeedSource, megatron_tracker
 from outrider.sdk.state.sharding import is_sharded
 from outrider.sdk.state.small_objects import SmallObjects, SmallValues
@@ -134,6 +134,7 @@ class TrainingState:
         outdated: the optimizer has parameters that are not listed yet. The training thread lists
             them at the end of the next step.
         fragments: of each optimizer whose masters are saved in place of the parameters.
+        not_in_snapshot: names in the script's `extra` for which the loaded state had nothing.
     """
 
     def __init__(
@@ -186,6 +187,7 @@ class TrainingState:
         #: Large objects in `extra` other than modules: whether `state_dict` returns live tensors.
         self._shares_tensors: dict[str, bool] = {}
         self.fragments: dict[str, list[Fragment]] = {}
+        self.not_in_snapshot: list[str] = []
         self.outdated = False
 
     @property
@@ -382,6 +384,18 @@ class TrainingState:
         partitioned = any(one.is_partitioned for one in self.optimizers.values())
         return partitioned or any(map(sharding.has_sharded_parameters, self.models.values()))
 
+    def is_data_parallel(self, world: int) -> bool:
+        """Return whether each of `world` ranks trains all of every model: DDP, FSDP2, HSDP."""
+        if any(one.is_partitioned or one.derived() for one in self.optimizers.values()):
+            return False
+        models = self.given_models.values()
+        return world == 1 or all(sharding.is_data_parallel(model, world) for model in models)
+
+    @property
+    def listed_tensors(self) -> Mapping[tuple[str, str], StateDict]:
+        """The tensors of each attached module, by its kind and name."""
+        return self._tensors
+
     def seed_source(self, world: int) -> SeedSource:
         """Return from what the seeds of each step are derived in this job.
 
@@ -545,12 +559,16 @@ class TrainingState:
             **self.others,
         }
         for kind, objects in kinds.items():
-            if (tree[kind].keys() ^ objects.keys()) - {PLAIN}:
+            added = objects.keys() - tree[kind].keys() if kind == "extra" else set()
+            differing = (tree[kind].keys() ^ objects.keys()) - added - {PLAIN}
+            if any(not str(name).startswith(FRAMEWORK_PREFIX) for name in differing):
                 saved = ", ".join(tree[kind]) or "none"
                 attached = ", ".join(objects) or "none"
                 raise RestoreError(f"the snapshot has as {kind}: {saved}; attached are: {attached}")
             for name, one in objects.items():
-                if name not in tree[kind]:  # plain values that the script has added since
+                if name in added:
+                    if name != PLAIN and not str(name).startswith(FRAMEWORK_PREFIX):
+                        self.not_in_snapshot.append(name)
                     continue
                 try:
                     self._load_one(kind, name, one, tree[kind][name])

@@ -1,0 +1,86 @@
+"""Count the batches of a loader that has a position but is not torchdata's, such as litdata's.
+
+Restored after its last batch, one such loader yields nothing, and another begins its next pass at
+once. `Run.epochs` repeats the saved epoch, so the second kind would train one epoch too many.
+"""
+
+import functools
+import inspect
+import weakref
+from collections.abc import Callable, Iterator
+from typing import Any, Final
+
+_END: Final = object()
+_observers: weakref.WeakKeyDictionary[Any, "CountedPasses"] = weakref.WeakKeyDictionary()
+
+
+class CountedPasses:
+    """Observes a loader whose `__iter__` is a generator function.
+
+    Attributes:
+        batches: that the current pass has yielded, also before a restart.
+        repeats_epoch: the loop takes its epochs from `Run.epochs`.
+    """
+
+    def __init__(self, loader: Any) -> None:
+        self._loader = loader
+        self.batches = 0
+        self.repeats_epoch = False
+        self._saved: Any = None
+        _observers[loader] = self
+        _install(loader.__class__)
+
+    @staticmethod
+    def can_observe(loader: Any) -> bool:
+        """Return whether a generator around the loader's own changes nothing for the script."""
+        kind: Any = type(loader)
+        return (
+            inspect.isgeneratorfunction(getattr(kind, "__iter__", None))
+            and kind.__hash__ is object.__hash__
+            and hasattr(loader, "__weakref__")
+        )
+
+    def resume(self, position: Any, batches: int) -> None:
+        """Note the position that was loaded, and the batches of its pass."""
+        self._saved = position
+        self.batches = batches
+
+    def close(self) -> None:
+        """Leave the loader alone from now on."""
+        _observers.pop(self._loader, None)
+
+    def iterate(self, batches: Iterator[Any]) -> Iterator[Any]:
+        """Yield the batches of a pass."""
+        saved = self._saved
+        self._saved = None
+        if saved is None:
+            self.batches = 0
+        elif self._is_at_end():
+            self.batches = 0
+            if self.repeats_epoch:
+                if next(batches, _END) is not _END:  # the next epoch's, which the script sets up
+                    batches.close()  # type: ignore[attr-defined]
+                    self._loader.load_state_dict(saved)
+                return
+        for batch in batches:
+            self.batches += 1
+            yield batch
+
+    def _is_at_end(self) -> bool:
+        try:
+            return 0 < len(self._loader) <= self.batches
+        except TypeError:  # a stream without a length
+            return False
+
+
+@functools.cache
+def _install(kind: Any) -> None:
+    """Replace the method in the class, so that the script's own object stays as it is."""
+    plain: Callable[[Any], Iterator[Any]] = kind.__iter__
+
+    @functools.wraps(plain)
+    def iterate(loader: Any) -> Iterator[Any]:
+        observer = _observers.get(loader) if type(loader) is kind else None  # not a subclass
+        yield from plain(loader) if observer is None else observer.iterate(plain(loader))
+
+    kind.__iter__ = iterate

@@ -1,0 +1,222 @@
+"""Find the objects of a script that can hold training state and are not attached.
+
+The search begins at the variables of the running functions, and follows attributes, lists and
+dicts. So each object comes with an expression by which the script can name it. It reads instance
+dictionaries only: no property or method of the script's objects is called.
+"""
+
+import collections
+import random
+import sys
+import types
+from collections.abc import Iterable, Iterator
+from typing import Any, Final, Literal, NamedTuple
+
+from outrider.sdk.state.generator_state import GeneratorState, is_generator
+from outrider.sdk.state.sharding import is_sharded, named_parameters
+from outrider.sdk.state.training_state import TrainingState
+
+#: `object`: anything else with `state_dict` and `load_state_dict`. `weights`: a list or dict of
+#: tensors with the shapes of an attached model's parameters, such as their moving average.
+Kind = Literal["module", "optimizer", "generator", "object", "weights"]
+
+#: Bounds of the search: attributes from a variable, objects in all, and items of one container.
+_DEPTH_MAX: Final = 4
+_OBJECTS_MAX: Final = 20_000
+_ITEMS_MAX: Final = 64
+_NOT_FOLLOWED: Final = (type, types.ModuleType, types.FunctionType, types.MethodType)
+_SCALARS: Final = frozenset({int, float, bool, str, bytes, type(None)})
+#: The flag of a function's code; `inspect.CO_OPTIMIZED`.
+_HAS_FAST_LOCALS: Final = 1
+
+
+class ScriptObject(NamedTuple):
+    """An object, and the expression that reaches it from a variable."""
+
+    name: str
+    kind: Kind
+    value: Any
+
+
+def unattached_objects(state: TrainingState, covered: Iterable[object]) -> list[ScriptObject]:
+    """Return the objects whose state is not part of `state`. For the training thread.
+
+    Args:
+        covered: further objects whose state is saved in another way.
+    """
+    search = _Search(state, covered)
+    queue = collections.deque((name, value, 0) for name, value in _variables())
+    seen: set[int] = set()
+    found = []
+    while queue and len(seen) < _OBJECTS_MAX:
+        name, value, depth = queue.popleft()
+        if type(value) in _SCALARS or id(value) in seen or search.is_covered(value):
+            continue
+        seen.add(id(value))
+        if kind := search.kind_of(value):
+            found.append(ScriptObject(name, kind, value))
+            search.cover(found[-1])
+        elif depth < _DEPTH_MAX:
+            queue += ((name + suffix, inner, depth + 1) for suffix, inner in search.members(value))
+    return found
+
+
+def held_values(found: ScriptObject) -> list[Any]:
+    """Return the tensors and generators that an object holds, as they are now."""
+    value = found.value
+    if found.kind == "generator":
+        return [value]
+    if found.kind == "module":
+        return [*named_parameters(value).values(), *value.buffers()]
+    if found.kind == "optimizer":
+        return list(_leaves([value.state, value.param_groups], 4))
+    return list(_leaves(value if found.kind == "weights" else _attributes(value), 3))
+
+
+class _Search:
+    """Decides what each object is, and which of its members are searched."""
+
+    def __init__(self, state: TrainingState, covered: Iterable[object]) -> None:
+        import torch
+
+        self._torch = torch
+        extra = list(state.others["extra"].values())
+        attached = [one for named in state.others.values() for one in named.values()]
+        optimizers = [part for one in state.optimizers.values() for part in (one.outer, one.inner)]
+        own = [one.generator for one in extra if isinstance(one, GeneratorState)]
+        defaults = [torch.default_generator, getattr(random.getstate, "__self__", None)]
+        if numpy_random := sys.modules.get("numpy.random"):
+            defaults.append(numpy_random.mtrand._rand)
+        self._covered = set(map(id, [*covered, *attached, *optimizers, *own, *defaults]))
+        #: Addresses of tensors that are saved, or belong to an object that was found before.
+        self._tensors: set[int] = set()
+        self._shapes = []
+        for model in state.models.values():
+            parameters = list(named_parameters(model).values())
+            self._add([*parameters, *model.buffers(), *(one.grad for one in parameters)])
+            self._shapes.append(collections.Counter(one.shape for one in parameters))
+            self._shapes.append(
+                collections.Counter(one.shape for one in parameters if one.requires_grad)
+            )
+        for one in extra:
+            kind: Kind = "module" if isinstance(one, torch.nn.Module) else "object"
+            self.cover(ScriptObject("", kind, one))
+
+    def is_covered(self, value: object) -> bool:
+        """Return whether an object's state is saved."""
+        return id(value) in self._covered
+
+    def cover(self, found: ScriptObject) -> None:
+        """Do not find the parts of this object again under other names."""
+        values = held_values(found)
+        self._add(values)
+        self._covered.update(id(one) for one in values if is_generator(one))
+
+    def kind_of(self, value: Any) -> Kind | None:
+        """Return what kind of unsaved state an object holds; None: none of its own."""
+        torch = self._torch
+        kind = type(value)
+        if is_generator(value):
+            return "generator"
+        if issubclass(kind, torch.nn.Module):
+            tensors = held_values(ScriptObject("", "module", value))
+            # A wrapper around an attached model is searched for its other members.
+            return "module" if tensors and not any(map(self._is_known, tensors)) else None
+        if issubclass(kind, torch.optim.Optimizer):
+            return "optimizer" if "state" in _attributes(value) else None
+        if kind in (list, tuple) or issubclass(kind, dict):
+            return "weights" if self._copies_weights(value) else None
+        if _has_state_dict(value) and not hasattr(kind, "__iter__"):
+            tensors = [one for one in _leaves(_attributes(value), 2) if not is_generator(one)]
+            return "object" if any(not self._is_known(one) for one in tensors) else None
+        return None
+
+    def members(self, value: Any) -> Iterator[tuple[str, Any]]:
+        """Yield the members to search, each with the text that selects it."""
+        kind = type(value)
+        if kind in (list, tuple):
+            if len(value) <= _ITEMS_MAX:
+                yield from ((f"[{index}]", one) for index, one in enumerate(value))
+            return
+        if issubclass(kind, dict):
+            if dict.__len__(value) <= _ITEMS_MAX:
+                items = list(dict.items(value))
+                yield from ((f"[{key!r}]", one) for key, one in items if type(key) in (str, int))
+            return
+        if issubclass(kind, _NOT_FOLLOWED) or kind.__module__.startswith("outrider."):
+            return
+        attributes = _attributes(value)
+        if issubclass(kind, self._torch.nn.Module):
+            attributes |= attributes.pop("_modules", {})
+        elif issubclass(kind, self._torch.utils.data.DataLoader):
+            attributes = {"dataset": attributes.get("dataset")}  # its order is saved
+        elif _has_state_dict(value) or issubclass(kind, self._torch.utils.data.Sampler):
+            return
+        yield from ((f".{key}", one) for key, one in attributes.items())
+
+    def _copies_weights(self, container: Any) -> bool:
+        values = dict.values(container) if isinstance(container, dict) else container
+        tensor = self._torch.Tensor
+        if not values or not all(issubclass(type(one), tensor) for one in values):
+            return False
+        shapes = collections.Counter(one.shape for one in values if not self._is_known(one))
+        return any(model and model <= shapes for model in self._shapes)
+
+    def _add(self, values: Iterable[Any]) -> None:
+        self._tensors.update(_address(one) for one in values if isinstance(one, self._torch.Tensor))
+
+    def _is_known(self, tensor: Any) -> bool:
+        return _address(tensor) in self._tensors
+
+
+def _address(tensor: Any) -> int:
+    """Return a number that a tensor has in common with its detached aliases."""
+    local = tensor._local_tensor if is_sharded(tensor) else tensor
+    return (local.data_ptr() if not local.is_sparse else 0) or id(tensor)
+
+
+def _has_state_dict(value: object) -> bool:
+    return hasattr(type(value), "state_dict") and hasattr(type(value), "load_state_dict")
+
+
+def _attributes(value: object) -> dict[str, Any]:
+    try:
+        return dict(object.__getattribute__(value, "__dict__"))
+    except (AttributeError, TypeError):
+        return {}
+
+
+def _leaves(value: Any, depth: int) -> Iterator[Any]:
+    """Yield the tensors and generators in nested lists and dicts, and those of modules in them."""
+    import torch
+
+    kind = type(value)
+    if issubclass(kind, torch.Tensor) or is_generator(value):
+        yield value
+    elif issubclass(kind, torch.nn.Module):
+        yield from held_values(ScriptObject("", "module", value))
+    elif depth and issubclass(kind, dict | list | tuple):
+        for inner in list(dict.values(value) if issubclass(kind, dict) else value):
+            if type(inner) not in _SCALARS:
+                yield from _leaves(inner, depth - 1)
+
+
+def _variables() -> Iterator[tuple[str, Any]]:
+    """Yield the variables of the script's functions that are running, the outermost first."""
+    frames = []
+    frame: types.FrameType | None = sys._getframe()
+    while frame is not None:
+        if not str(frame.f_globals.get("__name__")).startswith("outrider."):
+            frames.append(frame)
+        frame = frame.f_back
+    yield from list(vars(sys.modules["__main__"]).items())
+    for frame in reversed(frames):
+        variables = frame.f_locals
+        yield from list(variables.items())
+        # Before Python 3.13 a function keeps this copy of its variables, and so their values. The
+        # three references are the frame's, `variables`, and the argument.
+        is_copy = type(variables) is dict and frame.f_code.co_flags & _HAS_FAST_LOCALS
+        if is_copy and sys.getrefcount(variables) <= 3:
+            variables.clear()
+        used = frame.f_code.co_names
+        yield from [(name, frame.f_globals[name]) for name in used if name in frame.f_globals]
