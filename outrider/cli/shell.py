@@ -8,6 +8,7 @@ need. Every expected error is one line on standard error and exit status 2.
 import atexit
 import contextlib
 import gc
+import os
 import re
 import sys
 from collections.abc import Iterator
@@ -83,7 +84,7 @@ GROUPS: Final[dict[str, dict[str, str]]] = {
         "up": "Run witnesses, console, alerts on one machine",
         "doctor, test": "Check this node's settings; send a test alert",
         "inspect": "Find faults in logs, metrics, dumps or traces",
-        "run": "Start a training job; restart it after faults",
+        "run, check-resume": "Start and restart a job; test its resume",
         "explain": "Explain an Xid, an NCCL error or a fault class",
     },
     "Operate": {
@@ -105,7 +106,7 @@ GROUPS: Final[dict[str, dict[str, str]]] = {
         "drill, plan": "Break a real job; compute MTBF and spares",
     },
     "Files": {
-        "snapshots": "List, verify, export or prune snapshots of jobs",
+        "snapshots": "List, verify, export, prune or roll back",
         "config, topology": "Write or check settings; show networks",
         "generate": "Write rules, dashboards, targets or runbooks",
     },
@@ -283,6 +284,10 @@ def main(arguments: list[str] | None = None) -> None:
     The status is 0 (fine), 1 (the command found what it looks for) or 2 (bad usage or input).
     """
     claim_packages()
+    if "OUTRIDER_CHECK_RESUME" in os.environ:  # `outrider run` must not fence the real job
+        from outrider.protocol.resume_trace import isolate
+
+        isolate(os.environ)
     given = sys.argv[1:] if arguments is None else arguments
     if arguments is None:
         collect_rarely(10_000 if BRIEF.isdisjoint(given[:1]) else 50_000)

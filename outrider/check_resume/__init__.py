@@ -1,0 +1,1 @@
+"""`outrider check-resume`: compare a killed and resumed training with an undisturbed one."""
