@@ -49,6 +49,7 @@ MOVED: Final = {
     for name in names.split()
 } | {
     "detectors.core.consequences": "detectors.core.causality",
+    "outrider.integrations.lightning_callbacks": "outrider.integrations.lightning_checkpoints",
     "drills.cluster": "drills.harness",
     "drills.drill.slurm": "drills.harness.training.slurm_scheduler",
     "drills.drill.campaign.cluster": "drills.harness.training.campaign_cluster",

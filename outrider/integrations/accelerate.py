@@ -1,16 +1,23 @@
 """Watch and save a training loop that uses Accelerate, and continue at its last step."""
 
-from collections.abc import Mapping, Sequence
+import contextlib
+import inspect
+from collections.abc import Iterable, Mapping, Sequence
+from fractions import Fraction
 from typing import Any
+
+from accelerate.utils import send_to_device
 
 import outrider
 from outrider.integrations.hooks import LoopSteps, call_after, call_before
 from outrider.sdk.run import Run
-from outrider.sdk.state import loader_hooks
+from outrider.sdk.state import loader_hooks, loader_positions
 from outrider.sdk.state.frozen import freeze_plain, thaw
 from outrider.sdk.state.passes import OrderOnly
+from outrider.sdk.state.plain_values import FRAMEWORK_PREFIX, FrameworkExtra
 from outrider.sdk.state.randomness import LoaderState
 from outrider.sdk.state.sample_order import own_generators
+from outrider.sdk.state.stamp import tensors_in
 from outrider.sdk.state.twisters import TorchState
 
 
@@ -24,22 +31,28 @@ def attach(accelerator: Any, *, data: Any = None, steps_done: int = 0, **options
         accelerator: after `prepare`, and after `load_state` if the script calls that.
         data: the prepared loader of the training data, with `use_stateful_dataloader=True`.
         steps_done: optimizer steps in the state that the script has loaded.
-        options: as `outrider.attach` takes them, except the objects to save.
+        options: as `outrider.attach` takes them, except model, optimizer and scheduler.
 
     Raises:
         RestoreError: see `Run.restore`.
     """
     has_position = getattr(data, "use_stateful_dataloader", False)
+    hooks = list(accelerator._save_model_state_pre_hook.values())
+    of_hooks = _objects_of_hooks(hooks, accelerator)
+    objects = {str(index): one for index, one in enumerate(accelerator._custom_objects)}
+    objects |= {FRAMEWORK_PREFIX + name: _OnItsDevice(one) for name, one in of_hooks.items()}
+    extra = FrameworkExtra(objects, options.pop("extra", None))
     run: Run = outrider.attach(
         model=accelerator._models,
         optimizer=accelerator._optimizers,
         scheduler=accelerator._schedulers,
         scaler=accelerator.scaler,
-        extra=accelerator._custom_objects,
-        data=_Loader(data) if has_position else data,
+        extra=extra,
+        data=_Loader(data, accelerator.num_processes) if has_position else data,
         **options,
     )
     run.loop.framework = True
+    run.unsaved.covered += of_hooks.values()
     if loader_hooks.can_observe(inner := getattr(data, "base_dataloader", None)):
         run.loop.observe(OrderOnly(inner, run.loop.generators))
     others = _OtherLoaders(accelerator._dataloaders, data)
@@ -49,6 +62,14 @@ def attach(accelerator: Any, *, data: Any = None, steps_done: int = 0, **options
     if has_position and run.restored_from and (condition := others.condition()):
         run.loop.doubt(condition)
     each_step = accelerator._schedulers if accelerator.step_scheduler_with_optimizer else []
+    if hooks and run.restored_from:
+        run.loop.doubt(
+            "the hooks of `register_save_state_pre_hook` save nothing but "
+            + ", ".join(["the models", *(f"`{name}`" for name in of_hooks)])
+            + ": they write files, and are not called for a snapshot"
+        )
+    if hasattr(data, "base_dataloader"):  # which shows that the loop has gone on without a call
+        each_step = [*each_step, *(one for one in of_hooks.values() if hasattr(one, "step"))]
     steps = LoopSteps(run, accelerator._models, each_step)
 
     def after_step(*_: Any) -> None:
@@ -66,11 +87,53 @@ def attach(accelerator: Any, *, data: Any = None, steps_done: int = 0, **options
     return run
 
 
+def _objects_of_hooks(hooks: Iterable[Any], accelerator: Any) -> dict[str, Any]:
+    """Return by name the objects with a `state_dict` that checkpoint hooks use, such as an average.
+
+    Modules are left out: a hook also writes those that never change, and one that does is named by
+    `outrider.sdk.state.unsaved_state`.
+    """
+    prepared = [*accelerator._optimizers, *accelerator._schedulers, *accelerator._dataloaders]
+    known = {id(one) for one in (*prepared, *accelerator._custom_objects)}
+    found = {}
+    for hook in filter(inspect.isfunction, hooks):
+        used = {name: hook.__globals__.get(name) for name in hook.__code__.co_names}
+        for name, cell in zip(hook.__code__.co_freevars, hook.__closure__ or (), strict=True):
+            with contextlib.suppress(ValueError):  # a variable that was never assigned
+                used[name] = cell.cell_contents
+        for name, value in used.items():
+            kind = type(value)
+            is_stateful = hasattr(kind, "state_dict") and hasattr(kind, "load_state_dict")
+            if is_stateful and id(value) not in known and not hasattr(kind, "named_parameters"):
+                found[name] = value
+    return found
+
+
+class _OnItsDevice:
+    """Loads a saved state onto the device that an object uses, as the hook for loading would."""
+
+    def __init__(self, holder: Any) -> None:
+        self._holder = holder
+
+    def state_dict(self) -> Any:
+        """Return the object's state."""
+        return self._holder.state_dict()
+
+    def load_state_dict(self, state: Any) -> None:
+        """Set the object's state."""
+        live = tensors_in([self._holder.state_dict()])
+        self._holder.load_state_dict(send_to_device(state, live[0].device) if live else state)
+
+
 class _Loader:
     """Position of a prepared loader, and its epoch, which Accelerate does not save."""
 
-    def __init__(self, loader: Any) -> None:
+    def __init__(self, loader: Any, ranks: int) -> None:
         self._loader = loader
+        #: Samples in a batch of one rank; None: a batch sampler decides that.
+        self._batch: int | None = None
+        with contextlib.suppress(AttributeError, TypeError):
+            self._batch = loader.total_batch_size // ranks
         #: The epoch whose last batch was fetched; Accelerate counts on when the script's loop ends.
         self._epoch: int = loader.iteration
         call_after(loader, "_update_state_dict", self._note_epoch)
@@ -80,13 +143,16 @@ class _Loader:
         loader = self._loader
         if loader.end_of_dataloader:
             return {"epoch": self._epoch + 1}
-        return {"epoch": loader.iteration, "position": loader.state_dict()}
+        return {"epoch": loader.iteration, "position": loader.state_dict(), "batch": self._batch}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Continue with that batch."""
         self._loader.set_epoch(state["epoch"])
         if "position" in state:
-            self._loader.load_state_dict(state["position"])
+            position = state["position"]
+            if self._batch and (before := state.get("batch")) not in (None, self._batch):
+                position = loader_positions.rebatched(position, Fraction(before, self._batch))
+            self._loader.load_state_dict(position)
         elif loader_hooks.can_observe(inner := self._loader.base_dataloader):
             inner.next_iter_state = None  # of the script's own, older checkpoint
             _leave_first_iterator(inner)

@@ -52,7 +52,8 @@ class LoopSteps:
     Args:
         run: of this rank.
         models: whose forward passes are watched.
-        schedulers: that the loop calls after each update; the step ends with the last of them.
+        schedulers: and other objects whose `step` the loop calls after each update; the step ends
+            with the last of them.
     """
 
     def __init__(self, run: Run, models: Iterable[Any], schedulers: Iterable[Any] = ()) -> None:

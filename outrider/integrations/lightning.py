@@ -15,11 +15,15 @@ from lightning.pytorch.utilities.seed import isolate_rng
 
 import outrider
 from outrider.integrations.hooks import call_after, call_before
-from outrider.integrations.lightning_callbacks import CallbackStates
+from outrider.integrations.lightning_checkpoints import CheckpointStates
+from outrider.integrations.lightning_epoch_end import EpochEnd
+from outrider.integrations.trackers import continue_wandb_run
 from outrider.rank_environment import number_of
+from outrider.sdk.attaching import next_identity
 from outrider.sdk.log import info, warn_once
 from outrider.sdk.state import loader_hooks
 from outrider.sdk.state.passes import OrderOnly
+from outrider.sdk.state.plain_values import FRAMEWORK_PREFIX, FrameworkExtra
 from outrider.sdk.state.randomness import BETWEEN_STEPS, RandomGenerators, derive_seed
 from outrider.sdk.state.training_state import detached
 
@@ -33,11 +37,18 @@ class OutriderCallback(Callback):  # type: ignore[misc]
     With `fit(ckpt_path=..)` the training begins from that checkpoint, and nothing is restored.
 
     Args:
-        options: as `outrider.attach` takes them, except the objects to save.
+        options: as `outrider.attach` takes them, except model, optimizer, scheduler and data.
     """
 
     def __init__(self, **options: Any) -> None:
+        self._extra = options.pop("extra", None)
         self._options = options
+        # Lightning starts its loggers before it calls any hook.
+        self._undo_wandb_variables = continue_wandb_run(next_identity())
+        self._states: Any = None
+        self._epoch_end: Any = None
+        self._ends_late = False
+        self._captured_at = -1
         self._run: Any = None
         self._step: Any = None
         self._loop: Any = None
@@ -54,6 +65,7 @@ class OutriderCallback(Callback):  # type: ignore[misc]
             call_after(loop, "_load_combined_loader_states", lambda _: self._before_iterators(loop))
             call_after(trainer._logger_connector, "on_batch_end", lambda _: self._end_step())
             call_before(loop, "on_run_end", self._before_train_end)
+        self._undo_wandb_variables()
         self._loop = loop
         self._run = None
         self._early = []
@@ -68,25 +80,38 @@ class OutriderCallback(Callback):  # type: ignore[misc]
                 f"{started} ranks were started, but the Trainer has {trainer.world_size}: they "
                 "train separately, and snapshots may stay incomplete; set devices and num_nodes",
             )
-        callbacks = CallbackStates(trainer, self)
-        loops = _Loops(trainer, callbacks, self._on_resumed)
+        states = self._states = CheckpointStates(trainer, self)
+        self._epoch_end = EpochEnd(trainer, self._doubt)
+        self._ends_late = states.change_after_own_hook() or is_overridden(
+            "on_train_batch_end", pl_module, LightningModule
+        )
+        objects = {**states.objects(), f"{FRAMEWORK_PREFIX}metrics": self._epoch_end.captured}
+        loops = _Loops(trainer, states, self._on_resumed)
         self._run = outrider.attach(
             model=trainer.strategy.model,
             optimizer=list(trainer.optimizers),
             scheduler=[one.scheduler for one in trainer.lr_scheduler_configs],
             scaler=getattr(trainer.precision_plugin, "scaler", None),
             data=loops,
+            extra=FrameworkExtra(objects, self._extra),
             **self._options,
         )
         self._run.loop.framework = self._run.loop.repeats_gap = True
+        self._run.unsaved.covered += states.covered()
         for observer in self._early:
             self._run.loop.observe(observer)
         if trainer.ckpt_path:
             info("fit was given a checkpoint, so no snapshot is restored")
         elif self._run.restore() is not None:
+            states.load()
+            self._epoch_end.load()
             loops.reload_early_loaders()
-            for reason, certain in callbacks.doubts():
-                self._run.loop.doubt(reason, certain=certain)
+            for reason, certain in states.doubts():
+                self._doubt(reason, certain=certain)
+        self._captured_at = trainer.global_step
+
+    def _doubt(self, reason: str, *, certain: bool = False) -> None:
+        self._run.loop.doubt(reason, certain=certain)
 
     def on_train_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Count on from the steps of a checkpoint that Lightning has loaded."""
@@ -108,16 +133,30 @@ class OutriderCallback(Callback):  # type: ignore[misc]
         batch: Any,
         batch_idx: int,
     ) -> None:
-        """End the step, unless the module's hook of this name follows: it may change weights."""
+        """End the step, unless a hook of this name follows that may change weights or state."""
         loss = outputs.get("loss") if isinstance(outputs, dict) else outputs
         self._run.report(loss=loss)
-        if not is_overridden("on_train_batch_end", pl_module, LightningModule):
+        if not self._ends_late:
             self._end_step()
 
     def _end_step(self) -> None:
         if (step := self._step) is not None:
             self._step = None
+            self._capture()
             step.__exit__(None, None, None)
+
+    def _capture(self) -> None:
+        """Read the states that Lightning's hooks give, if this batch has run an optimizer."""
+        self._epoch_end.has_batches = True
+        global_step = self._loop.trainer.global_step
+        if global_step == self._captured_at or self._run.place.root is None or self._run.not_saved:
+            return
+        self._captured_at = global_step
+        try:
+            self._states.capture()
+            self._epoch_end.capture()
+        except Exception as error:  # monitoring must not stop the training
+            warn_once("lightning", f"the state of Lightning's hooks is not saved: {error!r}")
 
     def on_validation_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Report an evaluation before another callback swaps in an average for it."""
@@ -200,7 +239,7 @@ def _draw_by_epoch(wrapper: Any, job_seed: int = 0) -> None:
 
 
 class _Loops:
-    """Epoch, batch, data position and callbacks of a Trainer, as part of the saved state.
+    """Epoch, batch and data position of a Trainer, as part of the saved state.
 
     Lightning's own resume from the end of a batch is not exact: after an epoch's last batch it
     skips the whole next epoch, it shuffles as in the first epoch, and it loses a batch that it has
@@ -208,16 +247,16 @@ class _Loops:
 
     Args:
         trainer: whose `fit` has begun.
-        callbacks: the states of its other callbacks.
+        states: of its callbacks.
         on_resumed: called when the loop is where it was when its state was saved.
     """
 
     def __init__(
-        self, trainer: Trainer, callbacks: CallbackStates, on_resumed: Callable[[], None]
+        self, trainer: Trainer, states: CheckpointStates, on_resumed: Callable[[], None]
     ) -> None:
         self._loop = trainer.fit_loop
-        self._callbacks = callbacks
-        self._saved_callbacks: Mapping[str, bytes] = {}
+        self._states = states
+        self._ranks = trainer.world_size
         self._on_resumed = on_resumed
         #: Positions of the loaders before the batch that was fetched ahead.
         self._positions: list[object] = []
@@ -228,18 +267,21 @@ class _Loops:
         state = dict(self._loop.state_dict())
         if self._positions:
             state["state_dict"]["combined_loader"] = self._positions
-        if callbacks := self._callbacks.capture():
-            state["callbacks"] = callbacks
+        state["ranks"] = self._ranks
         return state
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Continue after the batch at whose end the state was saved."""
         loop = self._loop
         counters = dict(state)
-        self._saved_callbacks = counters.pop("callbacks", {})
-        self._callbacks.load(self._saved_callbacks)
+        self._states.adopt(counters.pop("callbacks", {}))
+        ranks_before = counters.pop("ranks", self._ranks)
         loop.load_state_dict(counters)
-        loop.epoch_loop.batch_progress.increment_completed()
+        progress = loop.epoch_loop.batch_progress
+        progress.increment_completed()
+        if ranks_before != self._ranks:  # as the loaders' positions were converted
+            batches = progress.current.completed * ranks_before // self._ranks
+            vars(progress.current).update(dict.fromkeys(vars(progress.current), batches))
         loop.epoch_loop.advance = self._in_place_of_saved_batch
         call_after(loop, "_load_combined_loader_states", self._set_epoch)
 
@@ -267,5 +309,5 @@ class _Loops:
         """Let Lightning do what follows that batch: a validation, the end of the epoch."""
         del self._loop.epoch_loop.advance
         self._loop.restarting = False
-        self._callbacks.load(self._saved_callbacks)  # `on_train_start` may have reset them
+        self._states.reload_callbacks()
         self._on_resumed()

@@ -1,10 +1,12 @@
 """Watch and save the training of a `transformers.Trainer`, and continue at its last step."""
 
 import contextlib
+import itertools
 import json
 import math
 import os
 import tempfile
+import time
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
@@ -19,15 +21,21 @@ from transformers.trainer_callback import (
 )
 
 import outrider
-from outrider.integrations.hooks import with_seed
+from outrider.integrations.hooks import call_before, with_seed
+from outrider.integrations.trackers import continue_wandb_run
+from outrider.integrations.transformers_state import CarriedBatches, DataPlace, Evaluations, Totals
 from outrider.protocol.area import SharedFile
+from outrider.protocol.resume_trace import check_folder
 from outrider.rank_environment import job_name
 from outrider.sdk.attaching import next_identity, open_previous_copies
 from outrider.sdk.log import info, warn_once
-from outrider.sdk.restore.restoring import newest_sound_step
+from outrider.sdk.restore.restoring import agreed_rollback, newest_sound_step
+from outrider.sdk.run_ids import run_id
 from outrider.sdk.settings import RankIdentity
+from outrider.sdk.state.plain_values import FRAMEWORK_PREFIX, FrameworkExtra
 from outrider.sdk.state.run_identity import CONTINUE_VARIABLE, continues_any
 from outrider.snapshots.errors import RestoreError
+from outrider.snapshots.going_back import RETIRED
 from outrider.system.atomic_files import replace_file
 
 #: The file that a Trainer reads its step from.
@@ -44,7 +52,7 @@ def attach(trainer: Trainer, **options: Any) -> str | None:
 
     Args:
         trainer: before its `train` is called.
-        options: as `outrider.attach` takes them, except the objects to save.
+        options: as `outrider.attach` takes them, except model, optimizer, scheduler and data.
 
     Returns:
         What `train(resume_from_checkpoint=..)` takes: the last step that Outrider has saved, the
@@ -56,9 +64,15 @@ def attach(trainer: Trainer, **options: Any) -> str | None:
     identity = next_identity()
     if identity.root_refused:
         raise RestoreError(identity.root_refused)
+    if (check := check_folder()) is not None:  # the Trainer removes older checkpoints from it
+        trainer.args.output_dir = str(check / "trainer")
     callback = _Callback(trainer, options)
     trainer.add_callback(callback)
-    own, state = _own_checkpoint(trainer) or (None, TrainerState())
+    callback.undo_at_end.callback(continue_wandb_run(identity))
+    _continue_tensorboard(trainer, identity)
+    rollback = agreed_rollback(identity) if identity.root is not None else None
+    callback.abandoned_after = None if rollback is None else rollback.step + 1
+    own, state = _own_checkpoint(trainer, callback.abandoned_after) or (None, TrainerState())
     if (previous := open_previous_copies(identity)) is not None:
         callback.previous = callback.kept.enter_context(previous)
     saved = newest_sound_step(identity, callback.previous)
@@ -86,16 +100,51 @@ def attach(trainer: Trainer, **options: Any) -> str | None:
     return folder
 
 
-def _own_checkpoint(trainer: Trainer) -> tuple[str, TrainerState] | None:
+def _continue_tensorboard(trainer: Trainer, identity: RankIdentity) -> None:
+    """Replace the folder that the Trainer names after the time of each start."""
+    for callback in trainer.callback_handler.callbacks:
+        has_default = getattr(callback, "logging_dir", "") is None and hasattr(
+            callback, "tb_writer"
+        )
+        if has_default and identity.root is not None and identity.rank == 0:
+            callback.logging_dir = str(
+                Path(trainer.args.output_dir or ".", "runs", run_id(identity))
+            )
+
+
+def _checkpoints(args: Any) -> list[tuple[int, Path]]:
+    """Return the number of steps and the folder of the Trainer's checkpoints, newest first."""
+    folders = Path(args.output_dir or ".").glob("checkpoint-*")
+    steps = {folder.name.removeprefix("checkpoint-"): folder for folder in folders}
+    return sorted(((int(step), steps[step]) for step in steps if step.isdecimal()), reverse=True)
+
+
+def _retire_checkpoints(args: Any, steps: int) -> None:
+    """Move the checkpoints with more steps to `retired/N`, where no later start finds them."""
+    later = [folder for count, folder in _checkpoints(args) if count > steps]
+    if not (later and args.should_save):
+        return
+    names = (later[0].parent / RETIRED / str(number) for number in itertools.count(1))
+    target = next(name for name in names if not name.exists())
+    try:
+        target.mkdir(parents=True)
+        for folder in later:
+            folder.rename(target / folder.name)
+    except OSError as error:
+        warn_once("retire", f"a later start may resume from the wrong step: {error}")
+    else:
+        info(f"the Trainer's later checkpoints are now in {target}", always=True)
+
+
+def _own_checkpoint(trainer: Trainer, steps_max: int | None) -> tuple[str, TrainerState] | None:
     """Return the Trainer's last checkpoint that was written to its end, and the state in it.
 
     The state names the best checkpoint, which the Trainer would otherwise remove in its turn.
     """
-    folders = Path(trainer.args.output_dir or ".").glob("checkpoint-*")
-    steps = {one.name.removeprefix("checkpoint-"): one for one in folders}
-    for step in sorted(filter(str.isdecimal, steps), key=int, reverse=True):
-        with contextlib.suppress(OSError, ValueError):
-            return str(steps[step]), TrainerState.load_from_json(steps[step] / _STATE_FILE)
+    for steps, folder in _checkpoints(trainer.args):
+        if steps_max is None or steps <= steps_max:
+            with contextlib.suppress(OSError, ValueError):
+                return str(folder), TrainerState.load_from_json(folder / _STATE_FILE)
     return None
 
 
@@ -129,11 +178,12 @@ def _check_owner(checkpoint: str, identity: RankIdentity) -> None:
     )
 
 
-def _steps_per_epoch(args: Any, state: Any, loader: Any) -> int:
+def _steps_per_epoch(args: Any, loader: Any) -> int | None:
+    """Return the optimizer's steps in a pass over the data; None: it is a stream."""
     try:
         return max(1, math.ceil(len(loader) / int(args.gradient_accumulation_steps)))
-    except TypeError:  # a stream is one epoch
-        return int(state.max_steps)
+    except TypeError:
+        return None
 
 
 class _Callback(TrainerCallback):  # type: ignore[misc]
@@ -143,11 +193,20 @@ class _Callback(TrainerCallback):  # type: ignore[misc]
         restores: the step after which the training continues; None: from the Trainer's own state.
         undo: lets the Trainer load checkpoints again.
         previous: the agent's copies of the last attempt; `kept` closes them.
+        abandoned_after: checkpoints with more steps were given up by a rollback; None: none.
     """
 
     def __init__(self, trainer: Trainer, options: Mapping[str, Any]) -> None:
         self._trainer = trainer
-        self._options = options
+        self._options = dict(options)
+        self._extra = self._options.pop("extra", None)
+        self.abandoned_after: int | None = None
+        self.undo_at_end = contextlib.ExitStack()
+        self._carried = CarriedBatches(trainer)
+        self._place: Any = None
+        #: The next pass is the saved one.
+        self._continues_pass = False
+        self._begins_pass = False
         self.restores: int | None = None
         self.undo = contextlib.ExitStack()
         self.previous: SharedFile = ""
@@ -161,22 +220,33 @@ class _Callback(TrainerCallback):  # type: ignore[misc]
     ) -> None:
         """Attach to what the Trainer has made, and load the saved state into it."""
         trainer = self._trainer
+        totals = Totals(trainer)
+        evaluations = Evaluations(trainer)
+        self._place = DataPlace(args)
+        objects = {"totals": totals, "evaluations": evaluations, "place in the data": self._place}
         self._run = outrider.attach(
             model=trainer.model_wrapped,
             optimizer=trainer.optimizer,
             scheduler=trainer.lr_scheduler,
             scaler=getattr(trainer.accelerator, "scaler", None),
+            extra=FrameworkExtra(
+                {FRAMEWORK_PREFIX + name: one for name, one in objects.items()}, self._extra
+            ),
             **with_seed(self._options, args.seed),
         )
         self._run.loop.framework = True
+        self._run.unsaved.covered += evaluations.callbacks()
+        if self.abandoned_after is not None:
+            _retire_checkpoints(args, self.abandoned_after)
+        steps = _steps_per_epoch(args, train_dataloader)
         if state.global_step >= state.max_steps > 0:
             # The Trainer looks at its limit only after a step.
             trainer.get_batch_samples = lambda *_: ([], None)
             self._is_done = True
-        if state.global_step and not self._is_done:
-            self._name_stateful_callbacks(args)
         if self.restores is None:
             self._run.continue_from(state.global_step)
+            if state.global_step and not self._is_done:
+                self._name_what_starts_over(args, evaluations, is_stream=steps is None)
             return
         self.undo.close()
         for one in (*trainer.callback_handler.callbacks, control):
@@ -191,42 +261,109 @@ class _Callback(TrainerCallback):  # type: ignore[misc]
                 "the snapshots have changed meanwhile; start the job again"
             )
         info(f"the Trainer continues with step {state.global_step}")
-        state.epoch = state.global_step / _steps_per_epoch(args, state, train_dataloader)
+        if hasattr(trainer, "_finalize_training"):
+            self.undo_at_end.callback(vars(trainer).pop, "_finalize_training", None)
+            call_before(trainer, "_finalize_training", totals.before_report)
+        if self._is_done:
+            state.epoch = state.global_step / (steps or state.max_steps)
+            return
+        self._check_global_batch(state)
+        if steps is None:
+            self._return_to_pass(args, state)
+        self._name_what_starts_over(args, evaluations, is_stream=steps is None)
+        state.epoch = state.global_step / (steps or state.max_steps)
         flow = DefaultFlowCallback()
         due = flow.on_step_end(args, state, TrainerControl())
         if state.epoch.is_integer():
             due = flow.on_epoch_end(args, state, due)
-        if due.should_evaluate and not self._is_done:
-            self._run.loop.repeat_gap(lambda: trainer._evaluate(None, None))
+        if due.should_evaluate:
+            self._run.loop.repeat_gap(lambda: self._evaluate_again(control, due))
 
-    def _name_stateful_callbacks(self, args: Any) -> None:
-        """Say which callbacks do not have the state that they had at this step."""
-        if not args.restore_callback_states_from_checkpoint:
-            why = "may start over: its state is not restored"
-        elif self.restores is not None:
-            why = "has not changed since the Trainer's own last checkpoint, whose state it gets"
-        else:
+    def _evaluate_again(self, control: Any, due: Any) -> None:
+        """Log, evaluate and save as the Trainer does after a step."""
+        trainer = self._trainer
+        control.should_log = due.should_log
+        control.should_evaluate = True
+        control.should_save = due.should_save
+        loss = getattr(trainer, "_tr_loss", None)
+        control.should_log &= loss is not None
+        trainer._maybe_log_save_evaluate(
+            loss, None, trainer.model_wrapped, None, int(trainer.state.epoch), None, time.time()
+        )
+        control.should_log = False
+
+    def _check_global_batch(self, state: Any) -> None:
+        """Refuse another global batch on the same ranks; with other ranks, say what it means."""
+        place = self._place
+        if place.saved is None or place.saved["global_batch"] == place.global_batch:
             return
-        for one in self._trainer.callback_handler.callbacks:
-            if isinstance(one, ExportableState):
-                self._run.loop.doubt(f"the callback {type(one).__name__} {why}")
+        before = place.saved["global_batch"]
+        text = (
+            f"the global batch was {before}, and is {place.global_batch}. The Trainer finds its "
+            f"place in the data from the step, so it continues as if it had seen "
+            f"{state.global_step * place.global_batch} samples, not {state.global_step * before}"
+        )
+        advice = "keep the global batch by changing gradient_accumulation_steps"
+        if place.saved["ranks"] == place.ranks and not continues_any():
+            raise RestoreError(f"{text}. Either {advice}, or set {CONTINUE_VARIABLE}=1")
+        info(f"{text}. To avoid that, {advice}", always=self._run.place.slot == 0)
+
+    def _return_to_pass(self, args: Any, state: Any) -> None:
+        """Continue a stream in its saved pass. The Trainer would skip all steps in the first."""
+        trainer = self._trainer
+        if self._place.saved is None or args.ignore_data_skip or not hasattr(trainer, "_run_epoch"):
+            return
+        self._continues_pass = True
+        number = self._place.number
+        batches = (state.global_step - self._place.first_step) * args.gradient_accumulation_steps
+        run_epoch = trainer._run_epoch
+
+        def run_later_epoch(*, epoch: int, epochs_trained: int, **arguments: Any) -> None:
+            arguments["steps_trained_in_current_epoch"] = batches
+            run_epoch(epoch=epoch - epochs_trained + number, epochs_trained=number, **arguments)
+
+        trainer._run_epoch = run_later_epoch
+        self.undo_at_end.callback(delattr, trainer, "_run_epoch")
+
+    def _name_what_starts_over(self, args: Any, evaluations: Any, *, is_stream: bool) -> None:
+        """Say what the Trainer's own checkpoint, or a snapshot of an earlier release, lacks."""
+        if is_stream and not self._continues_pass:
+            self._run.loop.doubt("the stream was still in its first pass")
+        is_own = self.restores is None and args.restore_callback_states_from_checkpoint
+        if not (evaluations.is_restored or is_own):
+            for callback in evaluations.callbacks():
+                name = type(callback).__name__
+                self._run.loop.doubt(
+                    f"the callback {name} may start over: its state is not restored"
+                )
 
     def on_epoch_begin(
         self, args: Any, state: Any, control: Any, train_dataloader: Any = None, **_: Any
     ) -> None:
         """Let the Trainer draw the order of a resumed epoch as it did before."""
         control.should_training_stop |= self._is_done
-        steps = _steps_per_epoch(args, state, train_dataloader)
-        self._run.loop.epoch_begins(continues=state.global_step % steps > 0)
+        if (steps := _steps_per_epoch(args, train_dataloader)) is not None:
+            self._run.loop.epoch_begins(continues=state.global_step % steps > 0)
+            return
+        self._run.loop.epoch_begins(continues=self._continues_pass)
+        if not self._continues_pass:
+            self._begins_pass = True
+        self._continues_pass = False
 
     def on_step_begin(self, args: Any, state: Any, control: Any, **_: Any) -> None:
         """Begin a step: all passes of one optimizer step."""
         self._step = self._run.step()
         self._step.__enter__()
+        if self._begins_pass:  # only now: a restart sets what was recorded before this step
+            self._begins_pass = False
+            self._place.number += 1
+            self._place.first_step = state.global_step
 
     def on_step_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
         """End the step."""
         self._step.__exit__(None, None, None)
+        if self._run.place.slot == 0 and self._run.place.root is not None:
+            self._carried.step_ended()
         if control.should_training_stop:  # before the Trainer loads its best checkpoint
             self._run.save_last_step()
         if control.should_evaluate:
@@ -258,5 +395,6 @@ class _Callback(TrainerCallback):  # type: ignore[misc]
         if self._is_done:
             del self._trainer.get_batch_samples
             self._is_done = False
-        self.restores = None
+        self.restores = self.abandoned_after = None
+        self.undo_at_end.close()
         self._run.close()

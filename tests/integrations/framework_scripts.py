@@ -1,6 +1,7 @@
 """Small trainings with Lightning, transformers and Accelerate, each attempt in a fork."""
 
 import signal
+import time
 
 import lightning
 import torch
@@ -36,7 +37,7 @@ class Network(torch.nn.Sequential):
         torch.manual_seed(1)
         super().__init__(torch.nn.Linear(2, 8), torch.nn.Dropout(), torch.nn.Linear(8, 1))
         self.data = torch.rand(8, 2)
-        self._record = record
+        self._record = self.record_result = record
         self._fault = fault
 
     def forward(self, labels, input_ids=None):
@@ -233,4 +234,153 @@ def stops_early():
     return lightning.pytorch.callbacks.EarlyStopping("error", min_delta=100, patience=1)
 
 
-WeightAveraging = lightning.pytorch.callbacks.WeightAveraging
+class SlowHook(lightning.Callback):
+    def on_save_checkpoint(self, *_):
+        end = time.thread_time() + 0.1
+        while time.thread_time() < end:
+            pass
+
+
+class UnknownValue(lightning.Callback):
+    def state_dict(self):
+        return {"value": object()}
+
+
+class Collects(lightning.Callback):
+    def __init__(self):
+        self.losses = []
+
+    def on_before_backward(self, trainer, module, loss):
+        self.losses.append(loss.detach())
+
+    def on_train_epoch_end(self, *_):
+        torch.stack(self.losses)
+        self.losses.clear()
+
+
+def train_with_checkpoint_hooks(network, folder, attached, _):
+    """Keep state in each way that Lightning has, and follow the epoch's loss with the rate."""
+
+    class Module(lightning.LightningModule):
+        penalty = 0.0
+
+        def training_step(self, batch):
+            self.penalty += 0.1
+            loss = network(batch * self.penalty)["loss"]
+            self.log("train_loss", loss, on_step=False, on_epoch=True)
+            return loss
+
+        def validation_step(self, batch):
+            network(batch)
+
+        def configure_optimizers(self):
+            optimizer = torch.optim.Adam(self.parameters(), 0.05)
+            plateau = torch.optim.lr_scheduler.ReduceLROnPlateau(optimizer, patience=0)
+            return [optimizer], [{"scheduler": plateau, "monitor": "train_loss"}]
+
+        def on_save_checkpoint(self, checkpoint):
+            checkpoint["penalty"] = self.penalty
+
+        def on_load_checkpoint(self, checkpoint):
+            self.penalty = checkpoint["penalty"]
+
+    class Data(lightning.LightningDataModule):
+        seen = 0
+
+        def train_dataloader(self):
+            return loader_of(network.data, "shuffled")
+
+        def val_dataloader(self):
+            return torch.utils.data.DataLoader(network.data[:1])
+
+        def on_before_batch_transfer(self, batch, _):
+            self.seen += self.trainer.training
+            return batch + self.seen
+
+        def state_dict(self):
+            return {"seen": self.seen}
+
+        def load_state_dict(self, state):
+            self.seen = state["seen"]
+
+    class Average(lightning.pytorch.callbacks.WeightAveraging):
+        def on_validation_epoch_start(self, *_):  # it would swap in a second `network`
+            pass
+
+        on_validation_epoch_end = on_validation_epoch_start
+
+    module = Module()
+    module.network = network
+    trainer = lightning.Trainer(
+        max_epochs=3,
+        logger=False,
+        enable_checkpointing=False,
+        enable_progress_bar=False,
+        enable_model_summary=False,
+        callbacks=[OutriderCallback(), Average()] if attached else [Average()],
+    )
+    trainer.fit(module, Data())
+    best = trainer.lr_scheduler_configs[0].scheduler.best
+    network.record_result([best, *(one.tolist() for one in network.parameters())])
+
+
+class MovingAverage:
+    def __init__(self, model):
+        self.values = [one.detach().clone() for one in model.parameters()]
+
+    def step(self, model):
+        for value, parameter in zip(self.values, model.parameters(), strict=True):
+            value.lerp_(parameter.detach(), 0.1)
+
+    def state_dict(self):
+        return {"values": self.values}
+
+    def load_state_dict(self, state):
+        self.values = state["values"]
+
+
+def train_with_average_in_hook(network, folder, attached, _):
+    accelerator = Accelerator(
+        dataloader_config=DataLoaderConfiguration(use_stateful_dataloader=True)
+    )
+    average = MovingAverage(network)
+    accelerator.register_save_state_pre_hook(
+        lambda models, weights, path: torch.save(average.state_dict(), f"{path}/average.pt")
+    )
+    model, optimizer, loader = accelerator.prepare(
+        network,
+        torch.optim.Adam(network.parameters()),
+        torch.utils.data.DataLoader(network.data, 2),
+    )
+    if attached:
+        with_accelerate.attach(accelerator, data=loader)
+    for _ in range(loader.iteration, 3):
+        for batch in loader:
+            optimizer.zero_grad()
+            accelerator.backward(model(batch)["loss"])
+            optimizer.step()
+            average.step(model)
+    network.record_result([value.tolist() for value in average.values])
+
+
+def train_on_a_stream(network, folder, attached, _):
+    class Rows(torch.utils.data.IterableDataset):
+        epoch = 0
+
+        def set_epoch(self, epoch):
+            self.epoch = epoch
+
+        def __iter__(self):
+            return ({"labels": row, "input_ids": row} for row in network.data.roll(self.epoch, 0))
+
+    arguments = transformers.TrainingArguments(
+        output_dir=str(folder),
+        per_device_train_batch_size=2,
+        max_steps=10,
+        save_strategy="no",
+        disable_tqdm=True,
+        include_num_input_tokens_seen="all",
+    )
+    trainer = transformers.Trainer(network, arguments, train_dataset=Rows())
+    output = trainer.train(with_transformers.attach(trainer) if attached else None)
+    network.record_result([trainer.state.num_input_tokens_seen, round(output.training_loss, 5)])

@@ -48,7 +48,7 @@ def network():
     return layers, torch.rand(10, 2)
 
 
-def with_transformers(folder, between_steps):
+def with_transformers(folder, between_steps, batch=2, **options):
     import torch
     import transformers
 
@@ -68,7 +68,7 @@ def with_transformers(folder, between_steps):
     rows = [{"labels": one} for one in data]
     arguments = transformers.TrainingArguments(
         output_dir=str(folder),
-        per_device_train_batch_size=2,
+        per_device_train_batch_size=batch,
         gradient_accumulation_steps=2,
         num_train_epochs=3,
         logging_steps=0.3,
@@ -79,39 +79,53 @@ def with_transformers(folder, between_steps):
         metric_for_best_model="loss",
         disable_tqdm=True,
     )
+    stopping = transformers.EarlyStoppingCallback(100)
     trainer = transformers.Trainer(
         Model(layers),
         arguments,
         train_dataset=rows,
         eval_dataset=rows,
-        callbacks=[transformers.EarlyStoppingCallback(100)],
+        callbacks=[stopping],
     )
-    checkpoint = attach(trainer, save_every_steps=1)
+    checkpoint = attach(trainer, save_every_steps=1, **options)
     trainer.add_callback(Between())
-    trainer.train(resume_from_checkpoint=checkpoint)
-    best = Path(trainer.state.best_model_checkpoint)
-    return [one.tolist() for one in layers.parameters()], best.name
+    output = trainer.train(resume_from_checkpoint=checkpoint)
+    return {
+        "weights": [one.tolist() for one in layers.parameters()],
+        "best": Path(trainer.state.best_model_checkpoint).name,
+        "evaluations without gain": stopping.early_stopping_patience_counter,
+        "train_loss": round(output.training_loss, 5),
+    }
 
 
 def test_transformers(start, tmp_path):
-    (weights, best), steps = start(with_transformers, "whole")
+    expected, steps = start(with_transformers, "whole")
     for done in steps[:-1]:
         start(with_transformers, done, done)
         if done == 6:  # killed while it wrote a checkpoint of its own
             (tmp_path / "6/checkpoint-6").mkdir()
         found, rest = start(with_transformers, done)
-        assert (rest, found[0]) == (steps[done:], weights), done
-        assert found[1] == best or done == 2, "that crash came before the best checkpoint"
+        assert (rest, found) == (steps[done:], expected), done
 
 
-def test_transformers_names_a_callback_that_loses_its_state(start, caplog, monkeypatch):
-    from outrider.sdk import log
+def test_a_rollback_retires_the_trainers_own_checkpoints(start, tmp_path):
+    from outrider.cli.shell import main
 
-    monkeypatch.setattr(log, "_logged", set())
-    start(with_transformers, "job", 3)
-    assert "EarlyStoppingCallback may" not in caplog.text
-    start(with_transformers, "job")
-    assert "the callback EarlyStoppingCallback may start over" in caplog.text
+    expected, steps = start(with_transformers, "job", keep=9)
+    root = str(tmp_path / "job/snapshots")
+    with pytest.raises(SystemExit, match=r"^0$"):
+        main(["snapshots", "rollback", "--root", root, "--job", "j", "--step", "2"])
+    assert start(with_transformers, "job", 5)[1] == [4, 5]
+    assert (tmp_path / "job/retired/1/checkpoint-9").is_dir()
+    assert start(with_transformers, "job") == (expected, steps[5:])
+
+
+def test_transformers_refuses_another_global_batch(start):
+    from outrider.snapshots.errors import RestoreError
+
+    start(with_transformers, "job", 1)
+    with pytest.raises(RestoreError, match=r"was 4, and is 2.* gradient_accumulation_steps"):
+        start(with_transformers, "job", batch=1)
 
 
 def with_lightning(folder, between_steps, accumulate, interval, loader):
@@ -300,7 +314,7 @@ def test_transformers_continues_from_the_agents_copy(start, tmp_path, monkeypatc
 
         return with_transformers(folder, after_copy)
 
-    (weights, _), steps = start(with_transformers, "whole")
+    expected, steps = start(with_transformers, "whole")
     agent = FakeAgent(tmp_path / "agent").start()
     try:
         monkeypatch.setenv("OUTRIDER_AGENT", agent.socket)
@@ -312,7 +326,7 @@ def test_transformers_continues_from_the_agents_copy(start, tmp_path, monkeypatc
         found, rest = start(with_transformers, "job")
     finally:
         agent.stop()
-    assert (rest, found[0]) == (steps[3:], weights)
+    assert (rest, found) == (steps[3:], expected)
 
 
 def with_hooks_that_change_weights(folder, between_steps):

@@ -76,7 +76,9 @@ def test_a_second_training_loader_of_accelerate_is_named(scripts, tmp_path):
     assert any("another prepared loader loses its position" in line for line in lines), lines
 
 
-@pytest.mark.parametrize(("make", "count"), [("stops_early", 8), ("Noise", 12)])
+@pytest.mark.parametrize(
+    ("make", "count"), [("stops_early", 8), ("Noise", 12), ("LateNoise", 12), ("LargeNoise", 12)]
+)
 def test_a_lightning_callback_goes_on_with_its_state(scripts, tmp_path, make, count):
     make = getattr(scripts, make)
     expected, _ = scripts.run_job(
@@ -92,17 +94,37 @@ def test_a_lightning_callback_goes_on_with_its_state(scripts, tmp_path, make, co
 
 
 @pytest.mark.parametrize(
-    ("make", "line"),
+    ("make", "why"), [("SlowHook", "ms in every step"), ("UnknownValue", "type object")]
+)
+def test_a_lightning_callback_that_is_not_restored_is_named(scripts, tmp_path, make, why):
+    train = scripts.train_with_callback
+    _, lines = scripts.run_job(tmp_path, train, getattr(scripts, make), fault=("in a step", 6))
+    assert any(f"the callback {make} may start over" in line for line in lines), lines
+    assert any(make in line and why in line for line in lines), lines
+
+
+@pytest.mark.parametrize(
+    ("train", "faults"),
     [
-        ("WeightAveraging", "not exact: the callback WeightAveraging"),
-        ("LateNoise", "the callback LateNoise changes nothing in `on_train_batch_end`"),
-        ("LargeNoise", "the callback LargeNoise may start over"),
+        ("train_with_checkpoint_hooks", [("in a step", 6), ("between epochs", 8)]),
+        ("train_with_average_in_hook", [("in a step", 6)]),
+        ("train_on_a_stream", [("in a step", 4), ("in a step", 6)]),
     ],
 )
-def test_a_lightning_callback_that_is_not_restored_is_named(scripts, tmp_path, make, line):
-    make = getattr(scripts, make)
-    _, lines = scripts.run_job(tmp_path, scripts.train_with_callback, make, fault=("in a step", 6))
-    assert any(line in one for one in lines), lines
+def test_state_that_the_frameworks_own_checkpoint_has_is_kept(scripts, tmp_path, train, faults):
+    train = getattr(scripts, train)
+    expected, _ = scripts.run_job(tmp_path / "plain", train, None, attached=False)
+    for number, fault in enumerate(faults):
+        found, lines = scripts.run_job(tmp_path / str(number), train, None, fault=fault)
+        assert found == expected, (fault, lines)
+        assert not any("not attached" in line or "is not exact" in line for line in lines), lines
+
+
+def test_lightning_goes_on_when_the_end_of_an_epoch_misses_its_batches(scripts, tmp_path):
+    train = scripts.train_with_callback
+    steps, lines = scripts.run_job(tmp_path, train, scripts.Collects, fault=("between epochs", 4))
+    assert len(steps) == 12
+    assert any("Collects.on_train_epoch_end ran without its batches" in one for one in lines), lines
 
 
 def test_a_snapshot_without_the_state_of_a_callback_resumes_and_names_it(scripts, tmp_path):

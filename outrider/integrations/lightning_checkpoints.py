@@ -1,0 +1,279 @@
+"""Keep what a Lightning checkpoint has of the module, the data module and the callbacks.
+
+Their checkpoint hooks are called at the end of each step of the optimizer, with a checkpoint that
+has the counters and the live weights. An owner whose hooks fail or would slow the training is left
+out and named.
+"""
+
+import math
+import operator
+import time
+from collections.abc import Callable, Iterator, Mapping
+from typing import Any, Final
+
+import lightning
+from lightning.fabric.utilities.apply_func import move_data_to_device
+from lightning.pytorch import Callback, LightningDataModule, LightningModule, Trainer
+from lightning.pytorch.callbacks import (
+    BaseFinetuning,
+    EarlyStopping,
+    ModelCheckpoint,
+    StochasticWeightAveraging,
+    Timer,
+)
+
+from outrider.sdk.log import warn_once
+from outrider.sdk.restore.restoring import highest
+from outrider.sdk.state.captured_state import CapturedState
+from outrider.sdk.state.frozen import thaw
+from outrider.sdk.state.plain_values import FRAMEWORK_PREFIX
+from outrider.sdk.state.sharding import has_sharded_parameters
+from outrider.snapshots.shard import StateDict
+
+#: An owner's hooks may take this much processor time in a step, or this share of the step's time.
+_HOOK_SECONDS_MAX: Final = 0.005
+_HOOK_SHARE_MAX: Final = 0.02
+#: Stands for the checkpoint's own `state_dict` where a hook has put it under another key.
+_LIVE_WEIGHTS: Final = "$state_dict"
+#: These replace the optimizer's parameter groups or its scheduler when they load their state.
+_CHANGE_OPTIMIZERS: Final = (BaseFinetuning, StochasticWeightAveraging)
+
+
+class _Owner:
+    """The module, the data module or a callback, and its state at the end of the last step.
+
+    Attributes:
+        why_left_out: its state is no longer read; empty: it is.
+    """
+
+    def __init__(self, trainer: Trainer, owner: Any) -> None:
+        self.owner = owner
+        self.captured = CapturedState()
+        self.why_left_out = ""
+        self._failure = ""
+        self._least_seconds = math.inf
+        #: The values of a state that seldom changes, and their copy in the host's memory.
+        self._last: tuple[list[object], StateDict] | None = None
+        self._hook_arguments: tuple[Any, ...] = ()
+        base: Any = LightningDataModule
+        self.title = f"the data module {type(owner).__name__}"
+        if isinstance(owner, Callback):
+            base = Callback
+            self.title = f"the callback {type(owner).__name__}"
+            self._hook_arguments = (trainer, trainer.lightning_module)
+        elif isinstance(owner, LightningModule):
+            base = LightningModule
+            self.title = f"the module {type(owner).__name__}"
+        self.has_state_dict = base is not LightningModule and _overrides(owner, base, "state_dict")
+        # Lightning no longer calls a data module's hook of this name.
+        self.has_hooks = base is not LightningDataModule and _overrides(
+            owner, base, "on_save_checkpoint"
+        )
+
+    def capture(self, new_checkpoint: Callable[[], StateDict]) -> None:
+        """Call the owner's hooks in Lightning's order, and hold what they return."""
+        began = time.thread_time()
+        try:
+            state = {"state": self._state_dict()} if self.has_state_dict else {}
+            if self.has_hooks:
+                state |= self._changes_to(new_checkpoint())
+            self.captured.set(state)
+            self._failure = ""
+        except Exception as error:  # the script's own code
+            self.captured.clear()
+            self._failure = f"it cannot be read after a step ({error!r})"
+        self._least_seconds = min(self._least_seconds, time.thread_time() - began)
+
+    def problem(self, allowed_seconds: float) -> str:
+        """Return why the captures since the last call should be the last ones; empty: go on."""
+        seconds = self._least_seconds
+        self._least_seconds = math.inf
+        if not self._failure and seconds > allowed_seconds:
+            return f"reading it would take {1000 * seconds:.0f} ms in every step"
+        return self._failure
+
+    def load(self, checkpoint: StateDict) -> None:
+        """Give the owner its saved state, in Lightning's order."""
+        saved = self.captured.value()
+        if self.has_hooks and "set" in saved:
+            weights = checkpoint["state_dict"]
+            for section, added in saved["added"].items():
+                checkpoint[section].update(added)
+            for key, value in saved["set"].items():
+                is_marker = isinstance(value, str) and value == _LIVE_WEIGHTS
+                checkpoint[key] = weights if is_marker else value
+            self.owner.on_load_checkpoint(*self._hook_arguments, checkpoint)
+        self.load_state_dict()
+
+    def load_state_dict(self) -> None:
+        """Give the owner what its `state_dict` had returned."""
+        if state := self.captured.value().get("state"):
+            self.owner.load_state_dict(state)
+
+    def _state_dict(self) -> StateDict:
+        state: StateDict = self.owner.state_dict()
+        if type(self.owner) not in (EarlyStopping, ModelCheckpoint):
+            return state
+        # Their scores may be on a device, which is waited for only when there is a new one.
+        values = [each for one in state.values() for each in _items(one)]
+        last = self._last
+        if (
+            last is None
+            or len(values) != len(last[0])
+            or any(map(operator.is_not, values, last[0]))
+        ):
+            last = self._last = (values, move_data_to_device(state, "cpu"))
+        return last[1]
+
+    def _changes_to(self, checkpoint: StateDict) -> StateDict:
+        """Return the keys that `on_save_checkpoint` sets, or adds to Lightning's dicts."""
+        before = dict(checkpoint)
+        sections = {key: set(one) for key, one in before.items() if isinstance(one, dict)}
+        self.owner.on_save_checkpoint(*self._hook_arguments, checkpoint)
+        changed = {
+            key: _LIVE_WEIGHTS if value is before["state_dict"] else value
+            for key, value in checkpoint.items()
+            if key not in before or value is not before[key]
+        }
+        added = {
+            section: {key: value for key, value in before[section].items() if key not in known}
+            for section, known in sections.items()
+        }
+        return {"set": changed, "added": added}
+
+
+class CheckpointStates:
+    """The states of all owners of a Trainer whose `fit` has begun.
+
+    Args:
+        ends_step: the callback that reports the steps.
+    """
+
+    def __init__(self, trainer: Trainer, ends_step: Callback) -> None:
+        self._trainer = trainer
+        callbacks = list(trainer.callbacks)
+        self._later = callbacks[callbacks.index(ends_step) + 1 :]
+        candidates = {"module": trainer.lightning_module, "data module": trainer.datamodule}
+        candidates |= {f"callback {callback.state_key}": callback for callback in callbacks}
+        owners = {key: _Owner(trainer, one) for key, one in candidates.items() if one is not None}
+        self._owners = {
+            key: one for key, one in owners.items() if one.has_state_dict or one.has_hooks
+        }
+        for owner in self._owners.values():
+            if isinstance(owner.owner, _CHANGE_OPTIMIZERS):
+                owner.why_left_out = "loading it would change the restored optimizer"
+        self._weights: StateDict | None = None
+        self._captures = 0
+        self._reviewed_at = time.monotonic()
+
+    def objects(self) -> dict[str, CapturedState]:
+        """Return what is attached as `extra`."""
+        return {FRAMEWORK_PREFIX + key: owner.captured for key, owner in self._owners.items()}
+
+    def covered(self) -> list[object]:
+        """Return the owners that answer for their own attributes."""
+        return [owner.owner for owner in self._owners.values()]
+
+    def change_after_own_hook(self) -> bool:
+        """Return whether a later callback's `on_train_batch_end` may change its state."""
+        return any(
+            owner.owner in self._later
+            and _overrides(owner.owner, Callback, "on_train_batch_end")
+            and not isinstance(owner.owner, ModelCheckpoint | Timer)
+            for owner in self._owners.values()
+        )
+
+    def capture(self) -> None:
+        """Read the states. After 1, 2, 4, .. calls this is a collective if an owner has hooks."""
+        kept = [owner for owner in self._owners.values() if not owner.why_left_out]
+        for owner in kept:
+            owner.capture(self._new_checkpoint)
+        self._captures += 1
+        if self._captures.bit_count() == 1:
+            self._review(kept)
+
+    def _review(self, kept: list[_Owner]) -> None:
+        now = time.monotonic()
+        step_seconds = 2 * (now - self._reviewed_at) / self._captures
+        self._reviewed_at = now
+        allowed = max(_HOOK_SECONDS_MAX, _HOOK_SHARE_MAX * step_seconds)
+        # The first call also pays for imports and caches.
+        problems = [owner.problem(allowed if self._captures > 1 else math.inf) for owner in kept]
+        if hooked := [index for index, owner in enumerate(kept) if owner.has_hooks]:
+            # A hook may run a collective, so all ranks must stop calling it together.
+            flags = highest([bool(problems[index]) for index in hooked], self._trainer.world_size)
+            for index, flag in zip(hooked, flags, strict=True):
+                problems[index] = problems[index] or "another rank cannot read it" * flag
+        for owner, problem in zip(kept, problems, strict=True):
+            if problem:
+                owner.why_left_out = problem
+                owner.captured.clear()
+                if self._trainer.is_global_zero:
+                    warn_once(
+                        owner.title,
+                        f"the checkpoint state of {owner.title} is not saved, and starts over "
+                        f"after a restart: {problem}",
+                    )
+
+    def adopt(self, states: Mapping[str, bytes]) -> None:
+        """Take the callbacks' states from the data position, where earlier releases kept them."""
+        for key, frozen in states.items():
+            if owner := self._owners.get(f"callback {key}"):
+                owner.captured.set({"state": thaw(frozen)})
+                owner.captured.is_restored = True
+
+    def load(self) -> None:
+        """Give each owner its restored state."""
+        for owner in self._owners.values():
+            if owner.captured.is_restored:
+                owner.load(self._new_checkpoint())
+
+    def reload_callbacks(self) -> None:
+        """Give the callbacks their states once more: `on_train_start` may have reset them."""
+        for owner in self._owners.values():
+            if owner.captured.is_restored and isinstance(owner.owner, Callback):
+                owner.load_state_dict()
+
+    def doubts(self) -> Iterator[tuple[str, bool]]:
+        """Yield, after a restore, reason and certainty for `LoopState.doubt`."""
+        for owner in self._owners.values():
+            callback = owner.owner
+            if isinstance(callback, ModelCheckpoint) and callback.monitor is None:
+                continue  # it knows only which file to remove next
+            if owner.why_left_out:
+                yield f"{owner.title} starts over: {owner.why_left_out}", True
+            elif not owner.captured.is_restored:
+                yield f"{owner.title} may start over: its checkpoint state is not saved", False
+            elif isinstance(callback, ModelCheckpoint) and (
+                callback._every_n_train_steps or callback._train_time_interval
+            ):
+                yield f"{owner.title} had no checkpoint to write after the saved batch", False
+
+    def _new_checkpoint(self) -> StateDict:
+        """Return a checkpoint with Lightning's keys. What is saved elsewhere is left empty."""
+        trainer = self._trainer
+        if self._weights is None:
+            module = trainer.lightning_module
+            # The `state_dict` of a sharded module moves parameters or gathers them.
+            is_whole = type(trainer.strategy.model).__name__ != "DeepSpeedEngine" and not (
+                has_sharded_parameters(module)
+            )
+            self._weights = module.state_dict() if is_whole else {}
+        return {
+            "epoch": trainer.current_epoch,
+            "global_step": trainer.global_step,
+            "pytorch-lightning_version": lightning.__version__,
+            "state_dict": dict(self._weights),
+            "loops": {},
+            "callbacks": {},
+            "optimizer_states": [],
+            "lr_schedulers": [],
+        }
+
+
+def _overrides(owner: object, base: Any, method: str) -> bool:
+    return getattr(type(owner), method) is not getattr(base, method)
+
+
+def _items(value: Any) -> list[object]:
+    return list(value.values()) if isinstance(value, dict) else [value]
