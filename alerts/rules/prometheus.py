@@ -13,7 +13,7 @@ from typing import Final
 
 from alerts.page_text import alert_level, alert_name
 from alerts.rules.recording import RECORDING, SLOW_INTERVAL, SLOW_RECORDING
-from detectors.prometheus.screens import one_of
+from detectors.prometheus.labels import one_of
 from outrider.catalogue import FAULTS, FaultClass
 from outrider.config.alerts import AlertsConfig
 from outrider.config.site import SiteSection

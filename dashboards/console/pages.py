@@ -20,7 +20,7 @@ from aiohttp import web
 
 from dashboards.console.feed import Feed, Hello, Update, event, incident_summary
 from detectors.ledger.views import JobLine, JobStatus, read_leader_state
-from detectors.prometheus.survey import NEVER_SEEN, seen_faults, unseen_faults
+from detectors.prometheus.exporter_gaps import NEVER_SEEN, seen_faults, unseen_faults
 from detectors.witness.api.operators import list_incidents
 from detectors.witness.api.server import Pages, Refusal, Role, answer, number
 from detectors.witness.recent_state import JobHistory, JobMark

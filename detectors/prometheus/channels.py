@@ -5,6 +5,7 @@ from fnmatch import fnmatchcase
 from typing import Final, NamedTuple
 
 from detectors.prometheus.measures import GPU_COUNTERS, GPU_STATE, PORT_COUNTERS, REASON_SERIES
+from detectors.prometheus.network_devices import PROPERTIES
 from outrider.config.targets import FAILURE_CONDITIONS
 from outrider.parsers import dcgm, ports
 
@@ -25,9 +26,18 @@ class Form(Enum):
     MOUNT = auto()
     BOOT = auto()
     CONDITION = auto()
+    #: These say what a device or machine is, and become no signals.
+    PORT_PROPERTY = auto()
+    NAME = auto()
 
 
 OF_GPUS: Final = frozenset({Form.XID, Form.GPU_COUNTER, Form.GPU_GAUGE, Form.GPU_WIDTH})
+#: Form -> the kind of signal that it shows, for coverage.
+KIND_OF: Final = {
+    **dict.fromkeys(OF_GPUS, "gpus"),
+    **dict.fromkeys((Form.PORT_COUNTER, Form.PORT_STATE), "network"),
+    Form.MOUNT: "disks",
+}
 _GPU_FORMS: Final = {
     **dict.fromkeys(("xid_last", "xid_count"), Form.XID),
     **dict.fromkeys(GPU_COUNTERS, Form.GPU_COUNTER),
@@ -61,20 +71,29 @@ class Channel(NamedTuple):
     part: str = ""
     factor: float = 1.0
 
+    @property
+    def exporter(self) -> str:
+        """`gpus` or `host`, which are scraped apart; empty for a condition of Kubernetes."""
+        return "gpus" if self.form in OF_GPUS else "" if self.form is Form.CONDITION else "host"
+
 
 def channel_of(name: str, labels: dict[str, str]) -> Channel | None:
-    """Return the channel of a series; None if no rule reads it."""
+    """Return the channel of a series with `normalized` labels; None if no rule reads it."""
     if gpu := dcgm.gpu_measure(name, labels):
         measure, part, factor = gpu
         names = dcgm.gpu_labels(labels)
         # An exporter and an agent may both report a GPU, each at its own times.
-        device = (name.partition("_")[0], names.uuid or names.pci or str(names.gpu))
+        device = (name.partition("_")[0], (names.uuid or names.pci or str(names.gpu)).lower())
         form = _GPU_FORMS.get(measure)
         if measure == "xid_last":
             part = name  # the instances of a GPU with MIG repeat its code
         return form and Channel(form, device, measure, part, factor)
+    if name == "node_uname_info":
+        return Channel(Form.NAME, (), "name")
+    device = (labels.get("device") or labels.get("nic") or "?", labels.get("port") or "1")
+    if name in PROPERTIES:
+        return Channel(Form.PORT_PROPERTY, device, PROPERTIES[name])
     if port := ports.port_measure(name, labels):
-        device = (labels.get("device") or labels.get("nic") or "?", labels.get("port") or "1")
         form = _PORT_FORMS.get(port)
         return form and Channel(form, device, port, ports.port_part(name, labels))
     if host := ports.host_measure(name, labels):
@@ -84,7 +103,9 @@ def channel_of(name: str, labels: dict[str, str]) -> Channel | None:
             return None if part.startswith("/boot") else Channel(form, (part,), measure)
         return form and Channel(form, (name,), measure, part)
     condition = labels.get("condition", "")
-    is_failure = any(fnmatchcase(condition, pattern) for pattern in FAILURE_CONDITIONS)
+    is_failure = any(
+        fnmatchcase(condition.lower(), pattern.lower()) for pattern in FAILURE_CONDITIONS
+    )
     if name == CONDITION and is_failure and labels.get("status") == "true":
         return Channel(Form.CONDITION, (), "condition", condition)
     return None

@@ -90,6 +90,11 @@ class Store:
         parameters |= {"match[]": match} if match else {}
         return await self._ask(f"label/{label}/values", parameters, Answer[list[str]]) or []
 
+    async def label_names(self, start: float, end: float) -> list[str]:
+        """Return the names of all labels."""
+        parameters = {"start": f"{start:.3f}", "end": f"{end:.3f}"}
+        return await self._ask("labels", parameters, Answer[list[str]]) or []
+
     async def query(self, expression: str, t: float) -> list[Series]:
         """Return the result of an expression at one time."""
         return await self._result("query", {"query": expression, "time": f"{t:.3f}"})

@@ -50,6 +50,11 @@ class GpuPresence:
         return 0 < len(self._round) < self._expected and self._reported is None
 
     @property
+    def count(self) -> int:
+        """The number of GPUs that the exporter has shown together."""
+        return len(self._complete)
+
+    @property
     def _expected(self) -> int:
         return max(len(self._complete), self._in_fleet)
 
@@ -89,7 +94,11 @@ class GpuPresence:
 
     def _shortfall(self, since: float) -> GpuCount | None:
         """Return the GPUs with a sample since a time, if they are fewer than was reported."""
-        present = len({_place(gpu) for gpu, t in self._seen_t.items() if t >= since})
+        recent = {_place(gpu): gpu for gpu, t in self._seen_t.items() if t >= since}
+        present = len(recent)
+        # None of the GPUs is left, and others are there: another machine has the name now.
+        if {gpu.uuid for gpu in self._complete}.isdisjoint(gpu.uuid for gpu in recent.values()):
+            self._complete = list(recent.values())
         if present >= (self._expected if self._reported is None else self._reported):
             return None
         self._reported = present

@@ -6,6 +6,7 @@ from statistics import median
 from typing import Final
 
 from detectors.prometheus.channels import Channel, Form
+from detectors.prometheus.frozen_gauges import FrozenGauges
 from detectors.prometheus.gpu_presence import GpuPresence
 from detectors.prometheus.measures import (
     GPU_COUNTERS,
@@ -15,7 +16,13 @@ from detectors.prometheus.measures import (
     THROTTLED_SHARE,
 )
 from detectors.prometheus.screens import PRESENCE
-from detectors.prometheus.tracks import GAP_SECONDS, Reading, Track, last_before
+from detectors.prometheus.tracks import (
+    GAP_SECONDS,
+    SAME_SCRAPE_SECONDS,
+    Reading,
+    Track,
+    last_before,
+)
 from outrider.parsers.dcgm import GpuLabels
 from outrider.signals import STORE, Signal, SignalData
 
@@ -32,6 +39,7 @@ class Gpu:
 
     Attributes:
         widest: the most PCIe lanes that it has had.
+        gauges: measure -> time and value of its newest sample.
         first_scrapes: times of its first two scrapes. A series that begins before the second may
             have been there at the first.
         first_complete_scrapes: the same, in answers that were not partial.
@@ -40,6 +48,7 @@ class Gpu:
     labels: GpuLabels
     tracks: list[Track] = field(default_factory=list)
     widest: float = 0.0
+    gauges: dict[str, tuple[float, float]] = field(default_factory=dict)
     first_scrapes: tuple[float, ...] = ()
     first_complete_scrapes: tuple[float, ...] = ()
 
@@ -82,6 +91,12 @@ class GpuSignals:
         #: Times in the present piece at which a series of Xids begins with 0: no event did that.
         self._zero_begins: set[float] = set()
         self._presence = GpuPresence(expected)
+        self.frozen = FrozenGauges()
+
+    @property
+    def count(self) -> int:
+        """The number of its GPUs; one that was replaced counts once."""
+        return self._presence.count or len({gpu.labels.gpu for gpu in self.gpus.values()})
 
     @property
     def is_unsettled(self) -> bool:
@@ -129,6 +144,9 @@ class GpuSignals:
                 yield from self._states(gpu)
             yield from self._width(gpu, gpus)
         yield from self._count(gpus, is_partial)
+        if with_gauges:
+            tracks = (track for gpu in gpus for track in gpu.tracks)
+            self.frozen.add(track for track in tracks if track.channel.form is Form.GPU_GAUGE)
 
     def _signal(
         self, names: GpuLabels, t: float, kind: str, data: SignalData, value: int | None = None
@@ -215,11 +233,10 @@ class GpuSignals:
         kind, name, more = GPU_COUNTERS[channel.measure]
         place = {"ecc": {"where": channel.part}, "nvlink": {"link": channel.part}}.get(kind, {})
         pending = gpu.one("remap_pending") if channel.measure == "remap_uncorrected" else None
-        waits = dict(pending.points) if pending else {}
         for t, grown, text in track.growth(boots):
             data: SignalData = {**more, **place, name: int(track.total)}
-            if grown and waits.get(t) is not None:
-                data["pending"] = waits[t]  # a collector reads both at once
+            if grown and pending and (waits := dict(pending.points).get(t)) is not None:
+                data["pending"] = waits  # a collector reads both at once
             yield Reading(self._signal(gpu.labels, t, kind, data), text, channel, is_count=True)
 
     def _states(self, gpu: Gpu) -> Iterator[Reading]:
@@ -233,19 +250,30 @@ class GpuSignals:
         quoted = [(name, one.text) for name in _QUOTED if (one := gpu.one(name))]
         thermal = gpu.one("thermal_ns")
         for t in sorted(by_time):
-            values = by_time[t]
+            new = by_time[t]
+            gpu.gauges |= {measure: (t, value) for measure, value in new.items()}
+            values = {
+                measure: value
+                for measure, (when, value) in gpu.gauges.items()
+                if t - when <= SAME_SCRAPE_SECONDS
+            }
+            # One state for each scrape, also if its samples have different times.
+            if min(values) not in new:
+                continue
             data: SignalData = {name: values[name] for name in GPU_STATE if name in values}
             mask = int(values.get("throttle", 0))
             reasons = [name for bit, name in REASON_BITS.items() if mask & bit]
             reasons += [name for series, name in REASON_SERIES.items() if values.get(series)]
-            if thermal is not None and (held := values.get("thermal_ns")) is not None:
-                seconds = t - thermal.t
+            if thermal is not None and "thermal_ns" in values:
+                held_t, held = gpu.gauges["thermal_ns"]
+                seconds = held_t - thermal.t
                 grown = 0.0 if thermal.value is None else (held - thermal.value) / 1e9
-                if seconds <= GAP_SECONDS and grown >= THROTTLED_SHARE * seconds:
+                if 0 < seconds <= GAP_SECONDS and grown >= THROTTLED_SHARE * seconds:
                     reasons.append("thermal_violation")
                 thermal.value = held
-                thermal.t = t
-            data["throttle"] = reasons
+                thermal.t = held_t
+            if not values.keys().isdisjoint(("throttle", "thermal_ns", *REASON_SERIES)):
+                data["throttle"] = reasons
             text = ", ".join(f"{text} {values[name]:g}" for name, text in quoted if name in values)
             yield Reading(self._signal(gpu.labels, t, "gpu_state", data), text, (gpu, "state"))
 

@@ -11,8 +11,9 @@ from typing import Final
 
 from detectors.core.rules.network.port_links import BOOT_SECONDS as LINKS_UP_SECONDS
 from detectors.prometheus.answers import Point, Series
-from detectors.prometheus.channels import OF_GPUS, Channel, Form, channel_of
+from detectors.prometheus.channels import KIND_OF, OF_GPUS, Channel, Form, channel_of
 from detectors.prometheus.gpu_signals import SOURCE, Gpu, GpuSignals
+from detectors.prometheus.labels import normalized
 from detectors.prometheus.measures import (
     BOOT_SECONDS,
     FULL_SHARE,
@@ -21,6 +22,7 @@ from detectors.prometheus.measures import (
     RATE_SHARE,
     counter_name,
 )
+from detectors.prometheus.network_devices import is_hardware, is_ipoib
 from detectors.prometheus.tracks import GAP_SECONDS, Reading, Track, last_before, series_text
 from outrider.fleet import Node
 from outrider.parsers.dcgm import XIDS_IN_WINDOW, GpuLabels, gpu_labels
@@ -28,6 +30,11 @@ from outrider.signals import Signal, SignalData
 
 #: Boots that are remembered.
 BOOTS_MAX: Final = 16
+#: Both names of one port show a change within this time: replicas may scrape it apart, seconds.
+SAME_CHANGE_SECONDS: Final = 30.0
+#: File systems that cannot be written, for exporters without `node_filesystem_readonly`.
+_IMAGE_TYPES: Final = frozenset({"erofs", "cramfs", "romfs", "udf"})
+_OF_SPACE: Final = frozenset({"disk_free", "disk_free_ratio", "inodes_free"})
 _FULL: Final = {"operation": "space", "ok": False, "error": "ENOSPC"}
 
 
@@ -36,6 +43,7 @@ class _Port:
     """What was last reported of a port. `fastest`: its highest rate so far, bytes a second."""
 
     was_up: bool = False
+    up_since: float | None = None
     fastest: float = 0.0
     reported: tuple[bool, float | None] | None = None
 
@@ -47,14 +55,21 @@ class NodeSignals:
     Attributes:
         site: what the site's fleet says of it; None: nothing.
         samples: number of samples that were taken in.
+        scrapes: exporter -> the times of its samples in the last piece.
+        unknown_interfaces: those that are not judged, because nothing shows that they are ports.
     """
 
     node: str
     site: Node | None = None
     samples: int = 0
+    scrapes: dict[str, set[float]] = field(default_factory=dict)
+    unknown_interfaces: set[str] = field(default_factory=set)
     _tracks: dict[Channel, Track] = field(default_factory=dict)
     _exporters: dict[str, GpuSignals] = field(default_factory=dict)
     _ports: dict[tuple[str, ...], _Port] = field(default_factory=dict)
+    #: Interfaces that have turned out to be another name of an RDMA port.
+    _aliases: set[tuple[str, ...]] = field(default_factory=set)
+    _images: set[tuple[str, ...]] = field(default_factory=set)
     _boots: list[float] = field(default_factory=list)
     #: Mount and measure -> whether it is bad; for `disk_readonly` only once it was writable.
     _mounts: dict[Channel, bool] = field(default_factory=dict)
@@ -62,8 +77,21 @@ class NodeSignals:
     @property
     def gpus(self) -> int:
         """The number of the node's GPUs."""
-        exporters = self._exporters.values()
-        return max((len({g.labels.gpu for g in one.gpus.values()}) for one in exporters), default=0)
+        return max((exporter.count for exporter in self._exporters.values()), default=0)
+
+    @property
+    def kinds(self) -> set[str]:
+        """The kinds of signals that the node has series of."""
+        return {KIND_OF[channel.form] for channel in self._tracks if channel.form in KIND_OF}
+
+    @property
+    def is_frozen(self) -> bool:
+        """Whether the newest samples of its GPUs are old values that an exporter repeats."""
+        return any(exporter.frozen.is_frozen for exporter in self._exporters.values())
+
+    def frozen_spans(self) -> list[tuple[float, float]]:
+        """Return the times in which that was so."""
+        return [span for exporter in self._exporters.values() for span in exporter.frozen.spans]
 
     @property
     def measures(self) -> set[str]:
@@ -101,30 +129,27 @@ class NodeSignals:
         found = [one for track in by_form[Form.BOOT] for one in self._booted(track)]
         for exporter in self._exporters.values():
             found += exporter.read(self._boots, with_gauges=with_gauges, is_partial=is_partial)
-        # States before counters: the rules then know that both report the same drop of a link.
-        for device, tracks in _by_device(by_form[Form.PORT_STATE]).items():
-            found += self._links(device, tracks)
-        for track in by_form[Form.PORT_COUNTER]:
-            found += self._port_counter(track)
+        found += self._all_ports(by_form)
         for track in by_form[Form.HOST_COUNTER]:
             found += self._host_counter(track)
         for tracks in _by_device(by_form[Form.MOUNT]).values():
-            found += self._mount(tracks)
+            found += self._mount(tracks, is_partial=is_partial)
         found += self._conditions(by_form[Form.CONDITION])
         for track in self._tracks.values():
-            track.points = []
+            track.end_piece()
         return sorted(found, key=lambda one: one.signal.t)
 
     def _load(self, piece: Iterable[Series]) -> None:
         """Give each track its new samples."""
         parts: dict[Channel, list[list[Point]]] = {}
         for series in piece:
-            labels = series.metric
-            channel = channel_of(labels.get("__name__", ""), labels)
+            labels = normalized(series.metric)
+            channel = channel_of(labels["__name__"], labels)
             if channel is not None and (points := series.points()):
                 if channel not in self._tracks:
                     self._add_track(channel, labels)
                 parts.setdefault(channel, []).append(points)
+        self.scrapes = {}
         for channel, lists in parts.items():
             track = self._tracks[channel]
             # A range query repeats a series that has ended for five minutes: its successor counts.
@@ -133,9 +158,12 @@ class NodeSignals:
             track.points = sorted(merged.items())
             track.read_t = max(merged, default=track.read_t)
             self.samples += len(merged)
+            self.scrapes.setdefault(channel.exporter, set()).update(merged)
 
     def _add_track(self, channel: Channel, labels: dict[str, str]) -> None:
         track = self._tracks[channel] = Track(channel, series_text(labels), _is_recent(labels))
+        if channel.form is Form.MOUNT and labels.get("fstype") in _IMAGE_TYPES:
+            self._images.add(channel.device)
         if channel.form in OF_GPUS:
             exporter, name = channel.device
             expected = self.site.gpus if self.site else 0
@@ -157,6 +185,83 @@ class NodeSignals:
 
     # --- ports ---
 
+    def _all_ports(self, by_form: dict[Form, list[Track]]) -> list[Reading]:
+        """Return the signals of the ports that have a cable, each under one name."""
+        states = _by_device(by_form[Form.PORT_STATE])
+        rdma = {device for device, tracks in states.items() if "state" in tracks}
+        properties = _by_device(by_form[Form.PORT_PROPERTY])
+        tracks = (*by_form[Form.PORT_STATE], *by_form[Form.PORT_COUNTER])
+        interfaces = {one.channel.device for one in tracks if _is_of_interface(one)} - rdma
+        virtual = {
+            device
+            for device in interfaces
+            if not self._is_port(device, properties.get(device, {}), states.get(device, {}), rdma)
+        }
+        # States before counters: the rules then know that both report the same drop of a link.
+        found = [
+            reading
+            for device, own in states.items()
+            if device not in virtual
+            for reading in self._links(device, own)
+        ]
+        drops = [
+            (one.signal.t, _device_of(one)) for one in found if one.signal.data["state"] != "up"
+        ]
+        for track in by_form[Form.PORT_COUNTER]:
+            channel = track.channel
+            if channel.device in virtual and (
+                _is_of_interface(track) or channel.measure == "downed"
+            ):
+                continue
+            name = counter_name(channel.measure, channel.part)
+            for t, grown, text in track.growth(self._boots):
+                drops += [(t, channel.device)] if grown and channel.measure == "downed" else []
+                signal = self._port_signal(channel.device, t, "port_counters", {name: track.total})
+                found.append(Reading(signal, text, channel, is_count=True))
+        self._learn_aliases(drops, rdma, interfaces)
+        return [one for one in found if not (_device_of(one) in self._aliases and _is_drop(one))]
+
+    def _is_port(
+        self,
+        device: tuple[str, ...],
+        properties: dict[str, Track],
+        states: dict[str, Track],
+        rdma: set[tuple[str, ...]],
+    ) -> bool:
+        """Return whether a network interface is a port with a cable of its own."""
+        name = device[0]
+        if self.site is not None and name in self.site.nics:
+            return True
+        for track in properties.values():
+            track.value = next((x for _, x in reversed(track.points) if x is not None), track.value)
+        known = {measure: one.value for measure, one in properties.items() if one.value is not None}
+        if rdma and is_ipoib(name, known):
+            return False
+        rates = (
+            [rate or 0.0 for _, rate in states["rate_bytes"].points]
+            if "rate_bytes" in states
+            else []
+        )
+        fastest = self._ports[device].fastest if device in self._ports else 0.0
+        verdict = is_hardware(name, known, max([fastest, *rates]))
+        if verdict is None:
+            self.unknown_interfaces.add(name)
+        else:
+            self.unknown_interfaces.discard(name)
+        return bool(verdict)
+
+    def _learn_aliases(
+        self,
+        drops: list[tuple[float, tuple[str, ...]]],
+        rdma: set[tuple[str, ...]],
+        interfaces: set[tuple[str, ...]],
+    ) -> None:
+        """Note interfaces that lose their link together with an RDMA port: no label joins them."""
+        for t in sorted({t for t, device in drops if device in rdma}):
+            together = {device for when, device in drops if abs(when - t) <= SAME_CHANGE_SECONDS}
+            unpaired = len(together & rdma) - len(together & self._aliases)
+            self._aliases.update(sorted(together & interfaces - self._aliases)[: max(unpaired, 0)])
+
     def _links(self, device: tuple[str, ...], tracks: dict[str, Track]) -> Iterator[Reading]:
         """Yield each change of a port's state or rate.
 
@@ -168,7 +273,6 @@ class NodeSignals:
         is_cabled = self.site is not None and device[0] in self.site.nics and device[1] == "1"
         port = self._ports.setdefault(device, _Port(was_up=is_cabled))
         speed = tracks.get("rate_bytes")
-        rates = dict(speed.points) if speed else {}
         ups = [_is_up(state.channel.measure, value) for _, value in state.points]
         for at, (t, value) in enumerate(state.points):
             up = ups[at]
@@ -177,7 +281,11 @@ class NodeSignals:
             if not up and (not port.was_up or t - last_before(self._boots, t) < LINKS_UP_SECONDS):
                 continue
             port.was_up = True
-            rate = max(rates.get(t) or 0.0, 0.0) if up else None
+            port.up_since = (t if port.up_since is None else port.up_since) if up else None
+            rate_t, rate = speed.sample_at(t) if speed else (t, None)
+            # A port that is down shows a low rate.
+            is_of_this_link = port.up_since is not None and rate_t >= port.up_since
+            rate = (max(rate or 0.0, 0.0) if is_of_this_link else 0.0) if up else None
             if (up, rate) == port.reported:
                 continue
             port.reported = (up, rate)
@@ -195,13 +303,6 @@ class NodeSignals:
             if not up and ups[at + 1 : at + 2] == [True]:
                 # One sample does not show that it was down for a whole scrape interval.
                 yield Reading(self._port_signal(device, t, "link", {"state": "up"}), text, device)
-
-    def _port_counter(self, track: Track) -> Iterator[Reading]:
-        channel = track.channel
-        name = counter_name(channel.measure, channel.part)
-        for t, _, text in track.growth(self._boots):
-            signal = self._port_signal(channel.device, t, "port_counters", {name: track.total})
-            yield Reading(signal, text, channel, is_count=True)
 
     # --- the machine ---
 
@@ -225,15 +326,23 @@ class NodeSignals:
                 data = {"event": event, "count": math.ceil(grown), "controller": track.channel.part}
                 yield Reading(self._signal(t, "kernel", data, f"{grown:.0f} {what}"), text)
 
-    def _mount(self, tracks: dict[str, Track]) -> Iterator[Reading]:
+    def _mount(self, tracks: dict[str, Track], *, is_partial: bool) -> Iterator[Reading]:
         """Yield when a file system becomes full, read-only or silent, and when that ends."""
+        flag = tracks.get("disk_readonly")
+        if flag is not None:
+            # An image has no free space by design, and what was never writable cannot fill up.
+            was_writable = flag.channel in self._mounts or any(x == 0 for _, x in flag.points)
+        else:
+            was_writable = not is_partial
         for measure, track in tracks.items():
             channel = track.channel
+            if measure in _OF_SPACE and (not was_writable or channel.device in self._images):
+                continue
             (mount,) = channel.device
             size = tracks.get({"disk_free": "disk_size", "inodes_free": "inodes"}.get(measure, ""))
-            sizes = dict(size.points) if size else {}
             for t, value in track.points:
-                report = None if value is None else _mount_state(measure, value, sizes.get(t))
+                total = size.sample_at(t)[1] if size else None
+                report = None if value is None else _mount_state(measure, value, total)
                 if report is None or value is None:
                     continue
                 is_bad, words, data = report
@@ -272,6 +381,20 @@ def _by_device(tracks: list[Track]) -> dict[tuple[str, ...], dict[str, Track]]:
     for track in tracks:
         found.setdefault(track.channel.device, {}).setdefault(track.channel.measure, track)
     return found
+
+
+def _is_of_interface(track: Track) -> bool:
+    """Return whether a track is of a series that every network interface has, virtual or not."""
+    return track.channel.part.startswith("node_network_")
+
+
+def _device_of(reading: Reading) -> tuple[str, ...]:
+    return str(reading.signal.nic), str(reading.signal.port)
+
+
+def _is_drop(reading: Reading) -> bool:
+    """Return whether a port's signal is about its link going down and up."""
+    return reading.signal.kind == "link" or counter_name("downed", "") in reading.signal.data
 
 
 def _is_up(measure: str, value: float | None) -> bool | None:

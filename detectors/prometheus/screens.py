@@ -5,22 +5,32 @@ judges nothing. It marks each change of a state or of a counter that rests on a 
 growth of the other counters from a floor that lies below what the rules ask for.
 """
 
-import json
-import re
-from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from dataclasses import dataclass, replace
-from typing import Final, Literal
+from functools import partial
+from typing import Final, Literal, NamedTuple
 
 from detectors.core.rules.gpus import gpu_health
 from detectors.core.rules.network import port_counters
 from detectors.core.thresholds import LIVE
 from detectors.prometheus.channels import CONDITION, Channel, Form
+from detectors.prometheus.labels import (
+    UUID_LABELS,
+    WORKLOAD_LABELS,
+    StoreLabels,
+    matchers,
+    one_of,
+    quoted,
+)
 from detectors.prometheus.measures import BOOT_SECONDS, FULL_SHARE, THROTTLED_SHARE
-from detectors.prometheus.node_names import TARGET_LABELS
 from outrider.parsers import dcgm, ports
 
 #: A clock is compared with its peers' this often; its load changes too fast for a longer average.
 CLOCK_STEP_SECONDS: Final = 900
+#: An exporter is looked at if the power of its GPUs has not moved for so long, seconds.
+FROZEN_STEP_SECONDS: Final = 1800
+#: A number of samples that differs by more from the one before, and by more than one, is a gap.
+GAP_SHARE: Final = 0.03
 #: Hours that one number of an outline stands for. More save little, and cost the store memory.
 OUTLINE_HOURS: Final = 6
 _FLOOD: Final = LIVE.gpu_flood_seconds
@@ -42,26 +52,38 @@ FLOORS: Final[dict[str, float]] = {
     "symbol": port_counters.SYMBOLS_PER_HOUR,
     "remote_errors": 60.0,
 }
-#: Labels that name the workload on a GPU: with each job its series begin anew.
-_WORKLOAD: Final = (
-    "pod,namespace,container,pod_uid,exported_pod,exported_namespace,exported_container,hpc_job"
-)
 #: Above it, and as NaN, the blank of one GPU would hide a change of another in their sum.
 VALUE_MAX: Final = 1e13
-_BY: Final = f"by ({','.join(TARGET_LABELS)})"
 #: Gauges of a GPU that show whether it is there, the best first.
 PRESENCE: Final = ("temp_c", "power_w", "util", "sm_mhz")
+#: Measures that show whether an exporter was scraped, the best first.
+_SCRAPED: Final = {
+    "gpus": (*PRESENCE, "remap_failed", "ecc_uncorrected", "xid_last", "xid_count"),
+    "host": ("boot_time", "name", "state", "up", "carrier", "disk_free", "disk_free_ratio"),
+}
 #: Limits that other measures are compared with.
 _CONTEXT: Final = frozenset({"pcie_width_max", "disk_size", "inodes"})
 
 
+class GpuLimits(NamedTuple):
+    """A GPU is slow below a share of its peers' clock, and hot from a temperature."""
+
+    slow_ratio: float
+    hot_celsius: float
+
+
 @dataclass(frozen=True, slots=True)
 class Metric:
-    """The series of one name, with the labels that their measure depends on."""
+    """The series of one name, as the store spells it, with the labels that their measure needs."""
 
     name: str
     labels: tuple[tuple[str, str], ...]
     channel: Channel
+
+    @property
+    def family(self) -> str:
+        """The first word of its name, which tells the exporters apart."""
+        return self.name.partition("_")[0].lower()
 
 
 @dataclass(frozen=True, slots=True)
@@ -69,148 +91,196 @@ class Screen:
     """One query with a number for each scrape target.
 
     Attributes:
+        metric: has raw samples wherever the screen has a number.
         marks: `change`: a number that differs from the one before. `return`: also one that is back
-            after a gap. `any`: each number.
+            after a gap. `any`: each number. `gap`: a count of samples that differs by several.
         tolerance: a smaller change is none.
         step_seconds: between two evaluations; None: the range of the expression.
-        counts_gpus: it has a number whenever the target reports GPUs.
+        counts_samples: it has a number whenever the metric's exporter was scraped.
         is_of_gauges: what it marks is judged by the gauges of GPUs.
         outline: a query over `OUTLINE_HOURS` that also reads every sample, and whose number moves
             whenever the screen's does; empty: the screen itself is as cheap.
     """
 
     name: str
+    metric: Metric
     expression: str
-    marks: Literal["change", "return", "any"] = "change"
+    marks: Literal["change", "return", "any", "gap"] = "change"
     tolerance: float = 0.0
     step_seconds: int | None = None
-    counts_gpus: bool = False
+    counts_samples: bool = False
     is_of_gauges: bool = False
     outline: str = ""
 
     def is_marked(self, value: float, before: float | None, *, after_gap: bool) -> bool:
         """Return whether a target's number, with its last one, asks for its samples."""
-        if self.marks == "any" or before is None or abs(value - before) > self.tolerance:
+        if self.marks == "any" or before is None:
+            return True
+        tolerance = max(1.0, GAP_SHARE * before) if self.marks == "gap" else self.tolerance
+        if abs(value - before) > tolerance:
             return True
         return self.marks == "return" and after_gap and value != 0
 
 
-def quoted(text: str) -> str:
-    """Return a text as a string of PromQL."""
-    return json.dumps(text, ensure_ascii=False)
+def device_matchers(labels: StoreLabels) -> list[str]:
+    """Return matchers that leave out what the parsers drop: containers make thousands of these."""
+    return [
+        f"{labels.name('device')}!~{quoted(ports.VIRTUAL.pattern + '.*')}",
+        f"{labels.name('fstype')}!~{one_of(ports.NO_DISK)}",
+    ]
 
 
-def one_of(texts: Iterable[str]) -> str:
-    """Return a string of PromQL with a pattern that matches exactly these texts."""
-    return quoted("|".join(re.sub(r"([\\.+*?()|\[\]{}^$])", r"\\\1", one) for one in sorted(texts)))
-
-
-def matchers(labels: Iterable[tuple[str, str]]) -> list[str]:
-    """Return the matchers of labels with these values."""
-    return [f"{name}={quoted(value)}" for name, value in labels]
-
-
-#: What the parsers would drop is not asked for: containers make thousands of these.
-REAL_DEVICES: Final = f"device!~{quoted(ports.VIRTUAL.pattern + '.*')}"
-REAL_DISKS: Final = f"fstype!~{one_of(ports.NO_DISK)}"
+def presence_metrics(metrics: Sequence[Metric], exporter: str) -> list[Metric]:
+    """Return the metrics that show whether an exporter was scraped: one measure of each family."""
+    best: dict[str, str] = {}
+    for measure in _SCRAPED[exporter]:
+        for metric in metrics:
+            if metric.channel.measure == measure:
+                best.setdefault(metric.family, measure)
+    return [metric for metric in metrics if best.get(metric.family) == metric.channel.measure]
 
 
 def without_gauges(metrics: Sequence[Metric]) -> list[Metric]:
     """Return the metrics without the gauges of GPUs, but for those that show which are there."""
-    gauges = [one for one in metrics if one.channel.form is Form.GPU_GAUGE]
-    best: dict[str, str] = {}
-    for measure in PRESENCE:
-        for metric in (one for one in gauges if one.channel.measure == measure):
-            best.setdefault(metric.name.partition("_")[0], metric.name)
-    return [one for one in metrics if one not in gauges or one.name in best.values()]
+    kept = presence_metrics(metrics, "gpus")
+    return [one for one in metrics if one.channel.form is not Form.GPU_GAUGE or one in kept]
 
 
 def screens(
     metrics: Sequence[Metric],
-    site: Mapping[str, str],
+    labels: StoreLabels,
     seconds: int,
-    slow_ratio: float,
+    limits: GpuLimits,
     instances: Collection[str] = (),
 ) -> list[Screen]:
-    """Return the screens for a store's metrics, those that count GPUs first.
+    """Return the screens for a store's metrics, those that count samples first.
 
     Args:
-        site: labels that all series must have.
         seconds: the time that one number stands for.
-        slow_ratio: share of its peers' clock below which a GPU is slow.
         instances: the only ones to ask for; empty: all.
     """
-    among = [f"instance=~{one_of(instances)}"] if instances else []
-
-    def select(metric: Metric) -> str:
-        chosen = matchers([*site.items(), *metric.labels]) + among
-        chosen += [REAL_DEVICES] if metric.name.startswith("node_network_") else []
-        chosen += [REAL_DISKS] if metric.name.startswith("node_filesystem_") else []
-        return f"{metric.name}{{{','.join(chosen)}}}"
-
-    by_exporter: dict[str, dict[str, str]] = {}
-    for metric in metrics:
-        selectors = by_exporter.setdefault(metric.name.partition("_")[0], {})
-        selectors.setdefault(metric.channel.measure, select(metric))
+    queries = _Queries(metrics, labels, seconds, instances)
     found = [
-        one for known in by_exporter.values() for one in _of_all_gpus(known, seconds, slow_ratio)
+        screen
+        for exporter in _SCRAPED
+        for metric in presence_metrics(metrics, exporter)
+        for screen in queries.of_presence(metric)
     ]
     for metric in metrics:
-        known = by_exporter[metric.name.partition("_")[0]]
-        if screen := _of_metric(metric, select(metric), known, seconds):
-            found.append(replace(screen, is_of_gauges=metric.channel.form is Form.GPU_GAUGE))
-    return sorted(found, key=lambda one: not one.counts_gpus)
+        is_gauge = metric.channel.form is Form.GPU_GAUGE
+        if screen := (is_gauge and queries.of_load(metric, limits)) or queries.of_metric(metric):
+            found.append(replace(screen, is_of_gauges=is_gauge))
+    return found
 
 
-def _of_all_gpus(known: Mapping[str, str], seconds: int, slow_ratio: float) -> Iterator[Screen]:
-    """Yield the screens that compare the GPUs of a node. `known`: measure -> selector."""
-    if gauge := next((known[one] for one in PRESENCE if one in known), None):
-        each = f"sum by ({','.join(TARGET_LABELS)},gpu) (count_over_time({gauge}[{seconds}s]))"
-        gpus = f"sum {_BY} ({each}) / max {_BY} ({each})"
-        samples = f"sum {_BY} (count_over_time({gauge}[{OUTLINE_HOURS}h]))"
-        yield Screen("GPUs", gpus, counts_gpus=True, outline=samples)
-    if "sm_mhz" in known and "util" in known:
-        clock, util = known["sm_mhz"], known["util"]
-        busy = gpu_health.BUSY / (100 if util.startswith("outrider_") else 1)
-        # Most GPUs work, so it is cheaper to match the idle ones.
-        slowest = f"min {_BY} ({clock} unless on (instance,node,gpu,UUID) ({util} < {busy}))"
-        slow = f"{slowest} < {slow_ratio} * max {_BY} ({clock})"
-        yield Screen("clocks", slow, "any", step_seconds=CLOCK_STEP_SECONDS, is_of_gauges=True)
+class _Queries:
+    """Writes the screens of one store."""
 
+    def __init__(
+        self,
+        metrics: Sequence[Metric],
+        labels: StoreLabels,
+        seconds: int,
+        instances: Collection[str],
+    ) -> None:
+        self._metrics = metrics
+        self._labels = labels
+        self._seconds = seconds
+        self._by = labels.by_target()
+        self._among = [f"{labels.name('instance')}=~{one_of(instances)}"] if instances else []
 
-def _of_metric(
-    metric: Metric, selector: str, known: Mapping[str, str], seconds: int
-) -> Screen | None:
-    name, measure = metric.name, metric.channel.measure
-    span = f"{selector}[{seconds}s]"
-    if measure in FLOORS:
-        floor = FLOORS[measure] / 2
-        return Screen(name, f"max {_BY} (increase({selector}[1h]) >= {floor})", "any")
-    if measure == "throttle":
-        return Screen(name, f"max {_BY} (max_over_time({span}) >= {dcgm.SLOWDOWN_BIT})", "any")
-    if measure.startswith("throttled_"):
-        return Screen(name, f"max {_BY} (max_over_time({span}) > 0)", "any")
-    if measure == "boot_time":
-        return Screen(name, f"max {_BY} (max_over_time({span}))", tolerance=BOOT_SECONDS)
-    if measure in ("disk_free", "inodes_free", "disk_free_ratio"):
-        size = known.get("disk_size" if measure == "disk_free" else "inodes")
-        total = "1" if measure == "disk_free_ratio" else f"max_over_time({size}[{seconds}s])"
-        full = f"sum {_BY} (min_over_time({span}) < bool {FULL_SHARE} * {total})"
-        return Screen(name, full) if size or total == "1" else None
-    is_gauge = metric.channel.form is Form.GPU_GAUGE and measure != "recovery_action"
-    if is_gauge or measure in _CONTEXT:
+    def _select(self, metric: Metric) -> str:
+        labels = self._labels
+        chosen = matchers((labels.name(name), value) for name, value in metric.labels)
+        has_devices = metric.name.lower().startswith(("node_network_", "node_filesystem_"))
+        chosen += device_matchers(labels) if has_devices else []
+        return labels.selector(metric.name, [*chosen, *self._among])
+
+    def _beside(self, metric: Metric, measure: str) -> list[Metric]:
+        """Return the metrics of another measure from the same exporter."""
+        return [
+            other
+            for other in self._metrics
+            if (other.family, other.channel.measure) == (metric.family, measure)
+        ]
+
+    def of_presence(self, metric: Metric) -> Iterator[Screen]:
+        """Yield the screens for gaps in an exporter's scrapes, and for the number of its GPUs."""
+        by, selector = self._by, self._select(metric)
+        counts = f"count_over_time({selector}[{self._seconds}s])"
+        outline = f"sum {by} (count_over_time({selector}[{OUTLINE_HOURS}h]))"
+        is_of_gpus = metric.channel.exporter == "gpus"
+        each = f"sum {self._labels.by_target('gpu', *UUID_LABELS)} ({counts})"
+        yield Screen(
+            f"scrapes of {metric.name}",
+            metric,
+            f"max {by} ({each})" if is_of_gpus else f"sum {by} ({counts})",
+            "gap",
+            counts_samples=True,
+            outline=outline,
+        )
+        if metric.channel.measure in PRESENCE:
+            gpus = f"sum {by} ({each}) / max {by} ({each})"
+            yield Screen("GPUs", metric, gpus, counts_samples=True, outline=outline)
+
+    def of_load(self, metric: Metric, limits: GpuLimits) -> Screen | None:
+        """Return the screen for a low clock, for heat, or for power that does not move."""
+        by, selector, measure = self._by, self._select(metric), metric.channel.measure
+        utils = [
+            (self._select(util), gpu_health.BUSY / util.channel.factor)
+            for util in self._beside(metric, "util")
+        ]
+        if not utils:
+            return None
+        if measure == "sm_mhz":
+            on = self._labels.names("instance", "node", "gpu", *UUID_LABELS)
+            # Most GPUs work, so it is cheaper to match the idle ones.
+            idle = "".join(f" unless on ({on}) ({util} < {busy})" for util, busy in utils)
+            slow = f"min {by} ({selector}{idle}) < {limits.slow_ratio} * max {by} ({selector})"
+            return Screen("clocks", metric, slow, "any", step_seconds=CLOCK_STEP_SECONDS)
+        if measure == "temp_c":
+            hot = f"max_over_time({selector}[{self._seconds}s]) >= {limits.hot_celsius}"
+            return Screen("heat", metric, f"max {by} ({hot})", "any")
+        if measure == "power_w":
+            step = min(self._seconds, FROZEN_STEP_SECONDS)
+            still = f"max {by} (changes({selector}[{step}s])) == 0"
+            return Screen("frozen gauges", metric, still, "any", step_seconds=step)
         return None
-    # The mean of a constant is exact, and any other sample within the range moves it.
-    has_workload = name.startswith("DCGM_") or name == CONDITION
 
-    def total_of(means: str) -> str:
-        means = f"avg without ({_WORKLOAD}) ({means})" if has_workload else means
-        return f"sum {_BY} ({means})"
+    def of_metric(self, metric: Metric) -> Screen | None:
+        """Return the screen for changes of a state or counter."""
+        by, selector, seconds = self._by, self._select(metric), self._seconds
+        form, measure = metric.channel.form, metric.channel.measure
+        screen = partial(Screen, metric.name, metric)
+        span = f"{selector}[{seconds}s]"
+        if measure in FLOORS:
+            return screen(f"max {by} (increase({selector}[1h]) >= {FLOORS[measure] / 2})", "any")
+        if measure == "throttle":
+            return screen(f"max {by} (max_over_time({span}) >= {dcgm.SLOWDOWN_BIT})", "any")
+        if measure.startswith("throttled_"):
+            return screen(f"max {by} (max_over_time({span}) > 0)", "any")
+        if measure == "boot_time":
+            return screen(f"max {by} (max_over_time({span}))", tolerance=BOOT_SECONDS)
+        if measure == "disk_free_ratio":
+            return screen(f"sum {by} (min_over_time({span}) < bool {FULL_SHARE})")
+        if measure in ("disk_free", "inodes_free"):
+            for size in self._beside(metric, "disk_size" if measure == "disk_free" else "inodes"):
+                total = f"max_over_time({self._select(size)}[{seconds}s])"
+                return screen(f"sum {by} (min_over_time({span}) < bool {FULL_SHARE} * {total})")
+            return None
+        is_gauge = form is Form.GPU_GAUGE and measure != "recovery_action"
+        if is_gauge or measure in _CONTEXT or form in (Form.PORT_PROPERTY, Form.NAME):
+            return None
+        # The mean of a constant is exact, and any other sample within the range moves it.
+        has_workload = metric.family == "dcgm" or metric.name.lower() == CONDITION
+        without = f"avg without ({self._labels.names(*WORKLOAD_LABELS)})"
 
-    known_means = total_of(f"avg_over_time({span}) < {VALUE_MAX:g}")
-    if metric.channel.form is Form.XID:
-        # An exporter has no series for a GPU's Xids until it has seen one, and a mean does not show
-        # that a series was away.
-        return Screen(name, known_means, "return")
-    outline = total_of(f"avg_over_time({selector}[{OUTLINE_HOURS}h])")
-    return Screen(name, known_means, outline=outline)
+        def total_of(means: str) -> str:
+            return f"sum {by} ({without} ({means}))" if has_workload else f"sum {by} ({means})"
+
+        known_means = total_of(f"avg_over_time({span}) < {VALUE_MAX:g}")
+        if form is Form.XID:
+            # An exporter has no series for a GPU's Xids until it has seen one, and a mean does not
+            # show that a series was away.
+            return screen(known_means, "return")
+        return screen(known_means, outline=total_of(f"avg_over_time({selector}[{OUTLINE_HOURS}h])"))

@@ -1,15 +1,15 @@
-"""What a store has of the series that the rules know, and the raw samples of one node."""
+"""What a store has: the metrics that the rules know, its labels, and the machines behind them."""
 
-import math
-from collections.abc import Collection
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
 from typing import Final
 
-from detectors.prometheus.answers import Series
-from detectors.prometheus.channels import CONDITION, channel_of, is_for_pages_only
-from detectors.prometheus.client import Store
-from detectors.prometheus.node_names import UNAME, NodeNames, Target
-from detectors.prometheus.screens import REAL_DEVICES, REAL_DISKS, Metric, matchers, one_of
+from detectors.prometheus.channels import CONDITION, Form, channel_of, is_for_pages_only
+from detectors.prometheus.client import Store, StoreError
+from detectors.prometheus.labels import UUID_LABELS, StoreLabels, label_value, matchers, quoted
+from detectors.prometheus.node_names import NodeNames
+from detectors.prometheus.screens import Metric, presence_metrics
+from outrider.parsers.dcgm import canonical_name
 
 #: Metric -> the label that says what it measures.
 _MEASURE_LABELS: Final = {
@@ -26,87 +26,103 @@ _MEASURE_LABELS: Final = {
 NO_KNOWN_SERIES: Final = (
     "has no series that Outrider knows (of dcgm-exporter, node_exporter or its agent) in that time"
 )
-#: What only an agent shows of a node as it runs.
-NEVER_SEEN: Final = ("lost nodes", "boots", "kernel messages", "jobs and their hangs")
-#: Measure -> what cannot be seen without it. dcgm-exporter's default leaves out most of these.
-_SIGHTS: Final = (
-    (("xid_last", "xid_count"), "Xids"),
-    (("ecc_uncorrected", "ecc_uncorrected_life"), "ECC errors"),
-    (("remap_failed",), "row remaps"),
-    (("nvlink_replay", "nvlink_recovery", "nvlink_crc"), "NVLink errors"),
-    (("throttle", "thermal_ns", "throttled_hw_thermal"), "throttling"),
-    (("state", "up"), "RDMA ports"),
-    (("memory_uncorrected",), "errors of the hosts' memory"),
-)
+#: A probe asks which exporters had a sample within this time before it, seconds.
+PROBE_SECONDS: Final = 120
+PROBES_MAX: Final = 12
 
 
 @dataclass(slots=True)
 class Survey:
-    """The metrics of a store. `pages_only`: names that are not judged over time."""
+    """The metrics and labels of a store. `pages_only`: names that are not judged over time."""
 
     metrics: list[Metric] = field(default_factory=list)
     pages_only: list[str] = field(default_factory=list)
-    has_uname: bool = False
-
-
-def seen_faults(measures: Collection[str]) -> list[str]:
-    """Return the kinds of hardware faults that these measures show."""
-    return [what for needed, what in _SIGHTS if any(one in measures for one in needed)]
-
-
-def unseen_faults(measures: Collection[str]) -> list[str]:
-    """Return the kinds of hardware faults of which these measures show nothing."""
-    return [what for needed, what in _SIGHTS if not any(one in measures for one in needed)]
+    labels: StoreLabels = field(default_factory=StoreLabels)
 
 
 async def survey(store: Store, start: float, end: float) -> Survey:
     """Return the known metrics that a store has between two times."""
-    site = matchers(store.section.labels.items())
-    found = Survey()
-    for name in await store.label_values("__name__", _selector(site) if site else "", start, end):
+    section = store.section
+    site = matchers(section.labels.items())
+    site += [f"{name}{operator}{quoted(value)}" for name, operator, value in section.matchers()]
+    names = await _metric_names(store, site, start, end)
+    try:
+        label_names = await store.label_names(start, end)
+    except StoreError as error:
+        if error.trouble in ("away", "busy"):
+            raise
+        label_names = []  # a proxy may not pass this request on; the usual spellings are tried
+    found = Survey(labels=StoreLabels.of(site, section.node_label, label_names))
+    for name in filter(str.isidentifier, names):
+        usual = canonical_name(name)
         variants: list[tuple[tuple[str, str], ...]] = [()]
-        if label := _MEASURE_LABELS.get(name):
-            values = await store.label_values(label, name + _selector(site), start, end)
-            more = (("status", "true"),) if name == CONDITION else ()
+        if label := _MEASURE_LABELS.get(usual):
+            values = await _label_values(store, found.labels, name, label, (start, end))
+            more = (("status", "true"),) if usual == CONDITION else ()
             variants = [((label, value), *more) for value in values]
         for labels in variants:
-            if name.isidentifier() and (channel := channel_of(name, dict(labels))):
+            if channel := channel_of(usual, dict(labels)):
                 found.metrics.append(Metric(name, labels, channel))
-        found.pages_only += [name] if is_for_pages_only(name) else []
-        found.has_uname = found.has_uname or name == UNAME
+        found.pages_only += [name] if is_for_pages_only(usual) else []
     return found
 
 
-def uname_query(store: Store, seconds: int) -> str:
-    """Return the query for the names of all machines that were scraped within some time."""
-    span = f"{UNAME}{_selector(matchers(store.section.labels.items()))}[{seconds}s]"
-    return f"max by (instance,node,nodename) (max_over_time({span}))"
+async def _metric_names(store: Store, site: list[str], start: float, end: float) -> list[str]:
+    """Return the metrics of a site. Google's store takes no selector without a metric's name."""
+    if site:
+        try:
+            return await store.label_values("__name__", f"{{{','.join(site)}}}", start, end)
+        except StoreError as error:
+            if error.trouble != "too_large":
+                raise
+    return await store.label_values("__name__", "", start, end)
 
 
-async def read_samples(
-    store: Store,
-    metrics: Collection[Metric],
-    names: NodeNames,
-    targets: Collection[Target],
-    start: float,
-    end: float,
-) -> list[Series]:
-    """Return the raw samples of one node's targets, as they were scraped."""
-    common = [f"__name__=~{one_of({one.name for one in metrics})}", REAL_DEVICES, REAL_DISKS]
-    common += matchers(store.section.labels.items())
-    # One instance may stand for many nodes: kube-state-metrics, or a gateway.
-    places = [f"node=~{one_of(nodes)}"] if (nodes := {one.node for one in targets} - {""}) else []
-    if instances := {one.instance for one in targets if not one.node}:
-        places.append(f'node="",instance=~{one_of(instances)}')
-    wanted = set(map(names.of, targets))
-    found = []
-    for place in places:
-        result = await store.query(f"{_selector([*common, place])}[{math.ceil(end - start)}s]", end)
-        origins = [Target.of(series.metric) for series in result]
-        own = {target for target in set(origins) if names.of(target) in wanted}
-        found += [series for series, target in zip(result, origins, strict=True) if target in own]
-    return found
+async def _label_values(
+    store: Store, labels: StoreLabels, metric: str, label: str, span: tuple[float, float]
+) -> list[str]:
+    """Return the values of a label. Where the store does not list them, those at the end."""
+    selector = labels.selector(metric)
+    try:
+        return await store.label_values(labels.name(label), selector, *span)
+    except StoreError as error:
+        if error.trouble != "too_large":
+            raise
+    result = await store.query(f"count by ({labels.names(label)}) ({selector})", span[1])
+    return [label_value(series.metric, label) for series in result]
 
 
-def _selector(chosen: list[str]) -> str:
-    return "{" + ",".join(chosen) + "}"
+def probe_times(start: float, end: float, seconds_min: float = 2 * PROBE_SECONDS) -> list[float]:
+    """Return some times, evenly spread and at least `seconds_min` apart, the latest first."""
+    step = max((end - start) / PROBES_MAX, seconds_min)
+    return [end - step * number for number in range(PROBES_MAX) if end - step * number > start]
+
+
+async def learn_machines(store: Store, found: Survey, names: NodeNames, span: range) -> None:
+    """Let `names` learn the GPUs and host names that each target had in a span of Unix times."""
+    by = found.labels.by_target("nodename", *UUID_LABELS)
+    for selector, has_gpus in _identifying(found):
+        query = f"count {by} (count_over_time({selector}[{len(span)}s]))"
+        for series in await store.query(query, span.stop):
+            names.learn(series.metric, has_gpus=has_gpus)
+
+
+async def probe_machines(
+    store: Store, found: Survey, names: NodeNames, times: Iterable[float]
+) -> None:
+    """Let `names` learn which targets ran at the same times."""
+    by = found.labels.by_target("nodename")
+    for t in times:
+        for selector, has_gpus in _identifying(found):
+            query = f"count {by} (count_over_time({selector}[{PROBE_SECONDS}s]))"
+            for series in await store.query(query, t):
+                names.learn(series.metric, has_gpus=has_gpus, probes=(t,))
+
+
+def _identifying(found: Survey) -> Iterator[tuple[str, bool]]:
+    """Yield the selectors of series that identify machines, and whether they are of GPUs."""
+    for name in dict.fromkeys(metric.name for metric in presence_metrics(found.metrics, "gpus")):
+        yield found.labels.selector(name), True
+    for metric in found.metrics:
+        if metric.channel.form is Form.NAME:
+            yield found.labels.selector(metric.name), False

@@ -1,16 +1,23 @@
 """The samples of one channel, piece after piece, and how a counter grew between them."""
 
 import math
+from bisect import bisect_right
 from collections.abc import Iterator
 from dataclasses import dataclass, field
+from operator import itemgetter
 from typing import Final, NamedTuple
 
+from detectors.core.rules.network.port_links import BOOT_SECONDS as LINKS_UP_SECONDS
 from detectors.prometheus.answers import Point
-from detectors.prometheus.channels import Channel
+from detectors.prometheus.channels import Channel, Form
 from detectors.prometheus.screens import FLOORS
 from outrider.signals import Signal
 
-#: A value that is back within this time was only hidden by a restart of its exporter.
+#: Behind a store that deduplicates replicas, the series of one scrape have different times. A
+#: sample stands for the others of its part for so long, seconds.
+SAME_SCRAPE_SECONDS: Final = 150.0
+#: A value that is back after lower ones for at most this time was only hidden by a restart of its
+#: exporter.
 DIP_SECONDS: Final = 600.0
 #: Samples that lie further apart have a gap between them.
 GAP_SECONDS: Final = 600.0
@@ -52,6 +59,7 @@ class Track:
         text: its series, for evidence.
         is_recent: it counts the events of the last minutes only, so it never shows an old one.
         points: the new samples of the present piece.
+        earlier: the last sample before them.
         read_t: time of the newest sample so far.
         value, t: the last value that was taken in, and its time.
         total: a counter's first value and its growth since; resets do not lower it.
@@ -61,12 +69,24 @@ class Track:
     text: str
     is_recent: bool = False
     points: list[Point] = field(default_factory=list)
+    earlier: Point = (-math.inf, None)
     read_t: float = -math.inf
     value: float | None = None
     t: float = -math.inf
     total: float = 0.0
-    #: The value before the last fall, and when it was last seen.
-    _hidden: tuple[float, float] = (math.nan, -math.inf)
+    #: The value before the last fall, when it was last seen, and when the fall was.
+    _hidden: tuple[float, float, float] = (math.nan, -math.inf, -math.inf)
+
+    def sample_at(self, t: float) -> Point:
+        """Return the sample of the scrape at `t`, which may lie a little earlier; or no value."""
+        at = bisect_right(self.points, t, key=itemgetter(0))
+        sample = self.points[at - 1] if at else self.earlier
+        return sample if 0 <= t - sample[0] <= SAME_SCRAPE_SECONDS else (t, None)
+
+    def end_piece(self) -> None:
+        """Drop the samples of the present piece."""
+        self.earlier = self.points[-1] if self.points else self.earlier
+        self.points = []
 
     def quote(self, value: float, before: float | None = None) -> str:
         """Return a sample as evidence."""
@@ -76,11 +96,13 @@ class Track:
     def is_back(self, t: float, value: float, boot_t: float) -> bool:
         """Take in a value; return whether it is the one that fell shortly before, with no boot."""
         if self.value is not None and value < self.value:
-            self._hidden = (self.value, self.t)
+            self._hidden = (self.value, self.t, t)
+        hidden, seen_t, fall_t = self._hidden
+        # Time without samples does not count: the value may have been back in it.
+        is_short = self.t - fall_t < DIP_SECONDS
         self.value = value
         self.t = t
-        hidden, seen_t = self._hidden
-        return value == hidden and t - seen_t <= DIP_SECONDS and not seen_t < boot_t <= t
+        return value == hidden and is_short and not seen_t < boot_t <= t
 
     def growth(self, boots: list[float]) -> Iterator[tuple[float, float, str]]:
         """Yield time, growth and evidence of the samples of a counter that the rules need.
@@ -98,7 +120,11 @@ class Track:
                 continue
             # How a counter that always grows did so within a gap is not known.
             is_unknown = measure in FLOORS and t - self.t > GAP_SECONDS
-            is_back = self.is_back(t, value, last_before(boots, t))
+            boot_t = last_before(boots, t)
+            # Links go down and are trained again in each boot, and their counters may outlast it.
+            if self.channel.form is Form.PORT_COUNTER:
+                is_unknown = is_unknown or boot_t > min(self.t, t - LINKS_UP_SECONDS)
+            is_back = self.is_back(t, value, boot_t)
             if before is None:
                 self.total = value
             grown = 0.0

@@ -5,29 +5,43 @@ node: the first is `monitor.blind`, and both are warnings of `status`.
 """
 
 import asyncio
+import math
+from collections import defaultdict
 from collections.abc import Callable, Container
 from dataclasses import dataclass, field
+from itertools import islice
 from typing import Final
 
 import structlog
 from msgspec.structs import replace
 
-from detectors.prometheus.channels import CONDITION
+from detectors.prometheus.answers import Series
 from detectors.prometheus.client import Store, StoreError
-from detectors.prometheus.exporter_gaps import EXPORTED_KINDS, NEEDS_AGENT, exporter_gaps
+from detectors.prometheus.exporter_gaps import (
+    KINDS_OF,
+    NEVER_SEEN,
+    NO_RAW_SAMPLES,
+    all_blind,
+    exporter_gaps,
+    unseen_faults,
+)
+from detectors.prometheus.frozen_gauges import FROZEN_REASON
 from detectors.prometheus.gpu_signals import SOURCE
-from detectors.prometheus.node_names import NodeNames, Target
+from detectors.prometheus.labels import Target
+from detectors.prometheus.name_conflicts import name_conflict
+from detectors.prometheus.node_names import NodeNames
 from detectors.prometheus.node_signals import NodeSignals
-from detectors.prometheus.screens import Metric, screens
-from detectors.prometheus.survey import NEVER_SEEN, read_samples, survey, uname_query, unseen_faults
+from detectors.prometheus.samples import SampleReader
+from detectors.prometheus.screens import GpuLimits, Screen, screens
+from detectors.prometheus.survey import Survey, learn_machines, probe_machines, probe_times, survey
 from detectors.prometheus.tracks import Reading
 from outrider.catalogue.codes import CodeBook
 from outrider.cli.plurals import counted
+from outrider.config.detection import ReadingLimits
 from outrider.config.prometheus import PrometheusSection
-from outrider.coverage import Gap
+from outrider.coverage import Gap, host_list
 from outrider.errors import OutriderError
 from outrider.fleet import Fleet
-from outrider.parsers.hostlist import compress
 from outrider.signals import Signal
 from outrider.system.clock import Clock
 
@@ -45,16 +59,26 @@ SMALL_FLEET: Final = 32
 REPEAT_SECONDS: Final = 120.0
 #: Readings in a row that must fail before operators are paged.
 BLIND_READINGS: Final = 3
-NAMES_CHARS_MAX: Final = 200
+#: Nodes whose samples one query reads.
+BATCH_NODES: Final = 16
+_HOT_CELSIUS: Final = ReadingLimits().gpu_hot_celsius
 
 
 @dataclass(slots=True)
 class _Node:
-    """One watched node. `lasting`: its bad states by their level."""
+    """One watched node.
+
+    Attributes:
+        lasting: its bad states by their level.
+        expected: exporter -> metrics in lower case of which the last screens saw samples.
+        trouble: why its last samples could not be judged; empty: they were.
+    """
 
     signals: NodeSignals
     targets: set[Target] = field(default_factory=set)
     lasting: dict[object, Signal] = field(default_factory=dict)
+    expected: dict[str, set[str]] = field(default_factory=dict)
+    trouble: str = ""
     is_unsettled: bool = False
     measures: set[str] = field(default_factory=set)
 
@@ -68,6 +92,7 @@ class PrometheusWatch:
             silent: two sources of one counter would make it seem to grow.
         observe: gives a signal to the engine.
         codes: the site's catalogue of Xids; None: Outrider's own.
+        hot_celsius: temperature from which a slow GPU is hot.
 
     Attributes:
         agentless: the nodes that the last reading has judged, with the measures that they have.
@@ -85,12 +110,17 @@ class PrometheusWatch:
         with_agent: Container[str],
         observe: Callable[[Signal], None],
         codes: CodeBook | None = None,
+        hot_celsius: float = _HOT_CELSIUS,
     ) -> None:
         self.agentless: dict[str, set[str]] = {}
         self._store = Store(section)
         self._fleet = frozenset(node.node for node in fleet.nodes)
-        self._names = NodeNames(fleet.nodes)
-        self._slow_ratio = slow_ratio
+        self._samples = SampleReader(self._store)
+        self._names = NodeNames(fleet.nodes, section.node_label)
+        #: The targets that `_names` knows, and when it has to be made again, seconds since 1970.
+        self._named: set[Target] = set()
+        self._names_due = -math.inf
+        self._limits = GpuLimits(slow_ratio, hot_celsius)
         self._clock = clock
         self._with_agent = with_agent
         self._observe = observe
@@ -116,7 +146,8 @@ class PrometheusWatch:
 
     def _take_fleet(self, fleet: Fleet) -> None:
         before, self._fleet = self._fleet, frozenset(node.node for node in fleet.nodes)
-        self._names = NodeNames(fleet.nodes)
+        self._names = NodeNames(fleet.nodes, self._names.node_label)
+        self._names_due = -math.inf
         self._nodes = {
             one.node: self._nodes.get(one.node) or _Node(NodeSignals(one.node, one))
             for one in fleet.nodes
@@ -155,7 +186,8 @@ class PrometheusWatch:
         self.agentless.clear()
         for name in () if error else self._watched() & self._seen - self._unread.keys():
             node = self._nodes[name]
-            if not any(map(self._is_serious, node.signals.undated_xids())):
+            is_blind = node.trouble or node.signals.is_frozen
+            if not is_blind and not any(map(self._is_serious, node.signals.undated_xids())):
                 self.agentless[name] = node.measures
         self._update_gaps()
         now = self._clock.monotonic()
@@ -179,82 +211,111 @@ class PrometheusWatch:
         store, wall = self._store, self._clock.wall()
         found = await survey(store, wall - WINDOW_SECONDS, wall)
         self._measures = {metric.channel.measure for metric in found.metrics}
-        if found.has_uname:
-            for series in await store.query(uname_query(store, WINDOW_SECONDS), wall):
-                self._names.learn(series.metric)
-        error = await self._screen(found.metrics, wall)
+        error = await self._screen(found, wall)
         watched = self._watched()
         if not watched & self._seen:
             return error or "it has no recent series of these nodes"
         for name in sorted(watched & self._seen - self._unread.keys()):
-            if len(watched) <= SMALL_FLEET or self._nodes[name].is_unsettled:
+            node = self._nodes[name]
+            if len(watched) <= SMALL_FLEET or node.is_unsettled or node.trouble:
                 self._marked[name] = None
         # Nodes without news may wait for a later reading, if the first one of each takes long.
         deadline = self._clock.monotonic() + store.section.interval_seconds / 2
-        for name in [*self._marked, *self._unread]:
-            is_marked = name in self._marked
-            if name in watched and (is_marked or name in self._unread):
-                seconds = WINDOW_SECONDS if is_marked else FIRST_SECONDS
-                await self._read_node(self._nodes[name], found.metrics, seconds)
-            self._marked.pop(name, None)
-            self._unread.pop(name, None)
-            if not is_marked and self._clock.monotonic() > deadline:
-                break
+        for waiting, seconds in ((self._marked, WINDOW_SECONDS), (self._unread, FIRST_SECONDS)):
+            while batch := list(islice(waiting, BATCH_NODES)):
+                await self._read_nodes(watched.intersection(batch), found, seconds)
+                for name in batch:
+                    self._marked.pop(name, None)
+                    self._unread.pop(name, None)
+                if waiting is self._unread and self._clock.monotonic() > deadline:
+                    break
         return error
 
-    async def _screen(self, metrics: list[Metric], wall: float) -> str:
+    async def _screen(self, found: Survey, wall: float) -> str:
         """Note the nodes that have series, and those with news. Return why a screen failed."""
         error = ""
         before = self._numbers or {}
         numbers: dict[str, dict[Target, float]] = {}
-        targets: dict[str, set[Target]] = {}
-        marked = self._unread if self._numbers is None else self._marked
-        with_gpus: set[str] = set()
-        machines: set[str] = set()
-        site = self._store.section.labels
-        for screen in screens(metrics, site, WINDOW_SECONDS, self._slow_ratio):
-            last = before.get(screen.expression, {})
+        answered: list[Screen] = []
+        for screen in screens(found.metrics, found.labels, WINDOW_SECONDS, self._limits):
             try:
                 result = await self._store.query(screen.expression, wall)
             except StoreError as failure:
                 if failure.trouble != "too_large":
                     raise
                 error = str(failure).replace(self._store.name, screen.name, 1)
-                numbers[screen.expression] = last
+                numbers[screen.expression] = before.get(screen.expression, {})
                 continue
-            own = numbers[screen.expression] = {}
-            for series in result:
-                target = Target.of(series.metric)
-                name = self._names.of(target)
-                value = own[target] = float(series.value[1]) if series.value else 0.0
-                targets.setdefault(name, set()).add(target)
-                if screen.counts_gpus:
-                    with_gpus.add(name)
-                elif screen.name != CONDITION:
-                    machines.add(name)
-                if name in self._fleet:
-                    self._nodes[name].targets.add(target)
-                    if screen.is_marked(value, last.get(target), after_gap=False):
-                        marked[name] = None
+            answered.append(screen)
+            numbers[screen.expression] = {
+                self._names.target(series.metric): float(series.value[1]) if series.value else 0.0
+                for series in result
+            }
+        await self._name_targets(
+            {target for own in numbers.values() for target in own}, found, wall
+        )
+        marked = self._unread if self._numbers is None else self._marked
+        targets: dict[str, set[Target]] = defaultdict(set)
+        expected: dict[str, dict[str, set[str]]] = defaultdict(lambda: defaultdict(set))
+        for screen in answered:
+            last, own = before.get(screen.expression, {}), numbers[screen.expression]
             # A number that ends is news too: a clock is no longer low, an Xid is gone.
-            for name in map(self._names.of, last.keys() - own.keys()):
-                if name in self._fleet:
-                    marked[name] = None
-        for name in targets.keys() & self._fleet:
-            self._nodes[name].targets = targets[name]
+            news = last.keys() - own.keys()
+            for target, value in own.items():
+                is_news = screen.marks != "gap" or target not in last
+                if is_news and screen.is_marked(value, last.get(target), after_gap=False):
+                    news.add(target)
+                for name in self._names.nodes_of(target):
+                    targets[name].add(target)
+                    expected[name][screen.metric.channel.exporter].add(screen.metric.name.lower())
+            names = (name for target in sorted(news) for name in self._names.nodes_of(target))
+            marked.update(dict.fromkeys(name for name in names if name in self._fleet))
+        for name, node in self._nodes.items():
+            node.targets = targets.get(name, node.targets)
+            node.expected = dict(expected.get(name, {}))
         self._numbers = numbers
-        self._seen = with_gpus or machines
+        with_gpus = {name for name, exporters in expected.items() if "gpus" in exporters}
+        self._seen = with_gpus or {name for name, own in expected.items() if "host" in own}
         return error
 
-    async def _read_node(self, node: _Node, metrics: list[Metric], seconds: int) -> None:
+    async def _name_targets(self, targets: set[Target], found: Survey, wall: float) -> None:
+        """Find out which node each target is of, if one is new or the names are old."""
+        folded = {target.folded() for target in targets}
+        if folded <= self._named and wall < self._names_due:
+            return
+        names = NodeNames(self._names.fleet.values(), self._names.node_label)
+        end = math.ceil(wall)
+        await learn_machines(self._store, found, names, range(end - WINDOW_SECONDS, end))
+        await probe_machines(self._store, found, names, probe_times(end - WINDOW_SECONDS, end))
+        self._names = names
+        self._named = folded
+        # A target that is new has not been seen at enough probes to show a name that is shared.
+        is_settled = not self._store.warnings and wall >= self._names_due
+        self._names_due = wall + (WINDOW_SECONDS if is_settled else FIRST_SECONDS)
+
+    async def _read_nodes(self, names: set[str], found: Survey, seconds: int) -> None:
         wall = self._clock.wall()
-        series = await read_samples(
-            self._store, metrics, self._names, node.targets, wall - seconds, wall
+        targets = {target for name in names for target in self._nodes[name].targets}
+        result = await self._samples.read(
+            found.metrics, found.labels, targets, wall - seconds, wall
         )
+        pieces = self._names.split(result)
+        for name in sorted(names):
+            self._judge(self._nodes[name], pieces.get(name, []), wall, seconds)
+
+    def _judge(self, node: _Node, piece: list[Series], wall: float, seconds: int) -> None:
+        """Give the engine the signals of a node's samples of the last `seconds` before `wall`."""
+        if conflict := name_conflict(piece):
+            node.trouble = conflict
+            return
+        present = {series.metric.get("__name__", "").lower() for series in piece}
+        is_complete = present >= {metric for own in node.expected.values() for metric in own}
+        is_comparable = seconds == WINDOW_SECONDS or not piece
+        node.trouble = NO_RAW_SAMPLES if is_comparable and not is_complete else ""
         now = self._clock.monotonic()
         # An earlier answer of this reading may have left out a metric's name or a target.
-        is_partial = bool(self._store.warnings)
-        for reading in _newest(node.signals.read(series, is_partial=is_partial)):
+        is_partial = bool(self._store.warnings or node.trouble)
+        for reading in _newest(node.signals.read(piece, is_partial=is_partial)):
             if reading.lasts:
                 node.lasting[reading.level] = reading.signal
             else:
@@ -268,7 +329,7 @@ class PrometheusWatch:
 
     def gaps(self, node: str) -> tuple[Gap, ...]:
         """Return what is not watched on a node without an agent."""
-        return self._gaps.get(node) or _all_blind("no agent, and the store has not been read yet")
+        return self._gaps.get(node) or all_blind("no agent, and the store has not been read yet")
 
     def _update_gaps(self) -> None:
         wall = round(self._clock.wall())
@@ -281,14 +342,23 @@ class PrometheusWatch:
 
     def _gaps_now(self, name: str) -> tuple[Gap, ...]:
         if self._error:
-            return _all_blind(f"no agent, and {self._store.name}: {self._error}")
+            return all_blind(f"no agent, and {self._store.name}: {self._error}")
         if name not in self._seen:
-            return _all_blind("no agent, and the store has no recent series of it")
+            return all_blind("no agent, and the store has no recent series of it")
         if name in self._unread:
-            return _all_blind("no agent, and its series have not been read yet")
+            return all_blind("no agent, and its series have not been read yet")
         if self._store.warnings:
-            return _all_blind("no agent, and the store's answers are incomplete")
-        return exporter_gaps(self._nodes[name].measures)
+            return all_blind("no agent, and the store's answers are incomplete")
+        node = self._nodes[name]
+        if node.trouble:
+            return all_blind(node.trouble)
+        gaps = exporter_gaps(node.signals.kinds)
+        if node.signals.is_frozen:
+            gaps += (Gap(kinds=KINDS_OF["gpus"], reason=FROZEN_REASON),)
+        lost = tuple(kind for kind in KINDS_OF["host"] if kind in node.signals.kinds)
+        if lost and "host" not in node.expected:
+            gaps += (Gap(kinds=lost, reason="the store has no recent series of them"),)
+        return gaps
 
     def _blind_text(self) -> str:
         nodes = counted(len(self._watched()), "node")
@@ -327,13 +397,10 @@ class PrometheusWatch:
                 found.append(f"state unknown, no agent and no recent series: {_listed(missing)}")
             if waiting := watched & self._seen - seen:
                 found.append(f"state unknown, not read of Prometheus yet: {_listed(waiting)}")
+        found += self._names.doubts(watched)
         if others := self._seen - self._fleet:
             found.append(f"in Prometheus, but not in [fleet] and not watched: {_listed(others)}")
         return found + [f"Prometheus's answers are incomplete: {x}" for x in self._store.warnings]
-
-
-def _all_blind(reason: str) -> tuple[Gap, ...]:
-    return NEEDS_AGENT, Gap(kinds=EXPORTED_KINDS, reason=reason)
 
 
 def _newest(readings: list[Reading]) -> list[Reading]:
@@ -347,6 +414,4 @@ def _newest(readings: list[Reading]) -> list[Reading]:
 
 
 def _listed(names: set[str]) -> str:
-    listed = compress(names)
-    listed = listed if len(listed) <= NAMES_CHARS_MAX else f"{listed[:NAMES_CHARS_MAX]} .."
-    return counted(len(names), "node") + (f" ({listed})" if names else "")
+    return counted(len(names), "node") + (f" ({host_list(sorted(names))})" if names else "")

@@ -202,6 +202,7 @@ class Witness:
                 heard,
                 self.engine.observe,
                 codes,
+                policy.gpu_hot_celsius,
             )
             self.recent_state.agentless = self.prometheus.agentless
         self.intake = agents.SignalIntake(self.section.nodes_max)

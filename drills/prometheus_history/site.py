@@ -324,6 +324,11 @@ class Site:
         uname = {"__name__": "node_uname_info", "nodename": node.name}
         yield labels | uname, ("one", 0, 0), silent
 
+    def courses(self, node: Machine) -> Iterator[tuple[dict[str, str], Samples]]:
+        """Yield the labels of each series of a node, and its value at each time; NaN: none."""
+        for labels, base, edits in self.series(node):
+            yield labels, self._values(base, edits)
+
     def _values(self, base: Base, edits: list[Edit]) -> Samples:
         if base not in self._bases:
             self._bases[base] = np.broadcast_to(self._base(*base), self.times.shape).astype(float)

@@ -1,11 +1,18 @@
 """Section `[prometheus]`: a store whose series stand in for agents."""
 
 import re
+from typing import Final
 from urllib.parse import urlsplit
 
 import msgspec
 
 from outrider.config.paths import SitePath
+
+_LABEL: Final = re.compile(r"[a-zA-Z_]\w*", re.ASCII)
+_MATCHER: Final = re.compile(
+    rf"""\s*({_LABEL.pattern})\s*(=~|!~|!=|=)\s*(?:"((?:[^"\\]|\\.)*)"|([^\s,"{{}}]+))\s*(?:,|$)""",
+    re.ASCII,
+)
 
 
 class PrometheusSection(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -36,6 +43,10 @@ class PrometheusSection(msgspec.Struct, frozen=True, kw_only=True, forbid_unknow
     headers: dict[str, str] = {}
     #: Labels that all series must have, if the store holds several clusters: `{ cluster = "a" }`.
     labels: dict[str, str] = {}
+    #: The same as label matchers of PromQL: `cluster="a",job=~"dcgm.*|node"`. Empty: all series.
+    selector: str = ""
+    #: The label that names the nodes, where the labels conflict. Empty: all the evidence decides.
+    node_label: str = ""
     #: Seconds between two readings of a witness. Range: 1 to 120.
     interval_seconds: float = 30.0
     #: Seconds to wait for one answer. Range: 1 to 600.
@@ -51,14 +62,35 @@ class PrometheusSection(msgspec.Struct, frozen=True, kw_only=True, forbid_unknow
             if not re.fullmatch(r"[\w-]+", name, re.ASCII) or not value.isprintable():
                 raise ValueError(f"headers: {name[:40]!r} is not a header with a value of one line")
         for name in self.labels:
-            if not re.fullmatch(r"[a-zA-Z_]\w*", name, re.ASCII):
+            if not _LABEL.fullmatch(name):
                 raise ValueError(f"labels: {name[:40]!r} is not the name of a label")
+        if self.node_label and not _LABEL.fullmatch(self.node_label):
+            raise ValueError(f"node_label: {self.node_label[:40]!r} is not the name of a label")
+        self.matchers()
         if not 1 <= self.interval_seconds <= 120:
             raise ValueError("interval_seconds must be from 1 to 120")
         if not 1 <= self.timeout_seconds <= 600:
             raise ValueError("timeout_seconds must be from 1 to 600")
         if not 1 <= self.concurrent_queries <= 16:
             raise ValueError("concurrent_queries must be from 1 to 16")
+
+    def matchers(self) -> list[tuple[str, str, str]]:
+        """Return label, operator and value of each matcher of `selector`. Raises ValueError."""
+        text = self.selector.strip()
+        text = text[1:-1].strip() if text[:1] + text[-1:] == "{}" else text
+        found = []
+        while text:
+            match = _MATCHER.match(text)
+            if match is None or match[1] == "__name__":
+                raise ValueError(f'selector: {text[:40]!r} is not a matcher such as cluster="a"')
+            value = match[4] or re.sub(r'\\([\\"])', r"\1", match[3])
+            try:
+                re.compile(value if "~" in match[2] else "")
+            except re.error as error:
+                raise ValueError(f"selector: {value[:40]!r} is no pattern: {error}") from None
+            found.append((match[1], match[2], value))
+            text = text[match.end() :]
+        return found
 
 
 def _is_address(url: str) -> bool:

@@ -5,7 +5,9 @@ Sources: dcgm-exporter's counters files, DCGM's field identifiers, NVML's clocks
 it is a state of the exporter, not an event.
 """
 
+import re
 from dataclasses import dataclass
+from functools import lru_cache
 from typing import Final
 
 #: Counts the Xids within the time of its label `window_size_in_ms`, by default five minutes.
@@ -56,7 +58,30 @@ _DCGM: Final[dict[str, str]] = {
     "nvidia_smi_remapped_rows_failure": "remap_failed",
     "nvidia_smi_temperature_gpu": "temp_c",
     "nvidia_smi_clocks_event_reasons_active": "throttle",
+    "nvidia_smi_clocks_throttle_reasons_active": "throttle",
 }
+#: Names since DCGM 4.6 -> the earlier names of the same fields (`dcgm_fields.h`), without prefix.
+_FORMER_NAMES: Final = {
+    "XID_ERROR": "XID_ERRORS",
+    "GPU_TEMP_CELSIUS": "GPU_TEMP",
+    "MEMORY_TEMP_CELSIUS": "MEMORY_TEMP",
+    "GPU_UTIL_RATIO": "GPU_UTIL",
+    "BOARD_POWER_WATTS": "POWER_USAGE",
+    "BOARD_POWER_LIMIT_REQUESTED_WATTS": "POWER_MGMT_LIMIT",
+    "BOARD_POWER_LIMIT_ENFORCED_WATTS": "ENFORCED_POWER_LIMIT",
+    "ROW_REMAP_CORRECTABLE_TOTAL": "CORRECTABLE_REMAPPED_ROWS",
+    "ROW_REMAP_UNCORRECTABLE_TOTAL": "UNCORRECTABLE_REMAPPED_ROWS",
+    "ROW_REMAP_FAILED": "ROW_REMAP_FAILURE",
+    "PAGE_RETIRED_PENDING": "RETIRED_PENDING",
+    "PAGE_RETIRED_DBE_TOTAL": "RETIRED_DBE",
+    "PAGE_RETIRED_SBE_TOTAL": "RETIRED_SBE",
+    "PCIE_REPLAY_TOTAL": "PCIE_REPLAY_COUNTER",
+    "NVLINK_RECOVERY_EVENT_TOTAL": "NVLINK_COUNT_LINK_RECOVERY_EVENTS",
+}
+_NEW_NVLINK_NAME: Final = re.compile(
+    r"(NVLINK_(?:CRC_FLIT|CRC_DATA|REPLAY|RECOVERY)_ERROR)(?:_(L\d+))?_TOTAL"
+)
+_FIELD_PREFIX: Final = "DCGM_FI_DEV_"
 _PER_LINK: Final[tuple[tuple[str, str], ...]] = (
     ("DCGM_FI_DEV_NVLINK_CRC_FLIT_ERROR_COUNT_L", "nvlink_crc"),
     ("DCGM_FI_DEV_NVLINK_CRC_DATA_ERROR_COUNT_L", "nvlink_crc"),
@@ -142,11 +167,24 @@ class GpuLabels:
     workload: str | None
 
 
+@lru_cache(maxsize=4096)
+def canonical_name(name: str) -> str:
+    """Return a metric's name in its exporter's letter case, and a DCGM field's earlier name."""
+    upper = name.upper()
+    if not upper.startswith("DCGM_"):
+        return name.lower()
+    field = upper.removeprefix(_FIELD_PREFIX)
+    if link := _NEW_NVLINK_NAME.fullmatch(field):
+        return f"{_FIELD_PREFIX}{link[1]}_COUNT_{link[2] or 'TOTAL'}"
+    return _FIELD_PREFIX + _FORMER_NAMES[field] if field in _FORMER_NAMES else upper
+
+
 def gpu_measure(name: str, labels: dict[str, str]) -> tuple[str, str, float] | None:
     """Return (measure, part, factor) of a GPU series, or None.
 
     `part` distinguishes series of one measure, by an Xid's code or a link.
     """
+    name = canonical_name(name)
     if measure := _DCGM.get(name):
         part = (
             labels.get("xid", "") if measure == "xid_count" else name + labels.get("GPU_I_ID", "")

@@ -10,7 +10,8 @@ import pytest
 from click.testing import CliRunner, Result
 
 from detectors.inspect.command import inspect
-from detectors.prometheus.node_names import NodeNames, Target
+from detectors.prometheus.labels import Target
+from detectors.prometheus.node_names import NodeNames
 from outrider.cli.shell import main
 from outrider.errors import InputError
 from outrider.fleet import Node

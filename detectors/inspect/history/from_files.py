@@ -1,5 +1,6 @@
 """The kind `query_range`: saved answers of Prometheus's HTTP API. Every sample is replayed."""
 
+from bisect import bisect_right
 from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import pairwise
@@ -14,18 +15,20 @@ from detectors.inspect.history.episodes import NodeHistory
 from detectors.inspect.history.records import Gap, History
 from detectors.inspect.sources import Source
 from detectors.prometheus.answers import Answer, Result, Series
-from detectors.prometheus.channels import channel_of
+from detectors.prometheus.channels import OF_GPUS, Form, channel_of
 from detectors.prometheus.client import one_line
-from detectors.prometheus.node_names import UNAME, NodeNames, Target
+from detectors.prometheus.exporter_gaps import EXPORTED_KINDS, KINDS_OF, holes
+from detectors.prometheus.labels import normalized
+from detectors.prometheus.name_conflicts import LOOKBACK_SECONDS, name_conflict
+from detectors.prometheus.node_names import NodeNames
 from detectors.prometheus.node_signals import NodeSignals
+from detectors.prometheus.survey import PROBE_SECONDS, probe_times
 from outrider.catalogue.codes import CodeBook
 from outrider.cli.plurals import counted
 from outrider.errors import InputError
 from outrider.fleet import Node
 from outrider.protocol.wire import UNREADABLE
 
-#: Shorter times without a sample are not listed, seconds.
-GAP_SECONDS_MIN: Final = 3600.0
 #: A longer step of a query leaves out the scrapes of any usual interval, seconds.
 STEP_SECONDS_MAX: Final = 120.0
 NAMES_SHOWN: Final = 5
@@ -40,6 +43,9 @@ def analyze(sources: Sequence[Source], context: Context) -> list[Finding]:
     history = read_files(sources, context, ())
     for text in [*history.notes, *(f"Not read: {one}" for one in history.unread)]:
         sources[0].note(text)
+    for is_blind, text in history.coverage().gap_lines():
+        if is_blind:
+            sources[0].note(text)
     return [incident.finding() for incident in history.incidents]
 
 
@@ -55,18 +61,21 @@ def read_files(sources: Sequence[Source], context: Context, fleet: Iterable[Node
     is_partial = bool(history.unread)
     names = NodeNames(fleet)
     known = []
+    identifying = []
     unknown: Counter[str] = Counter()
     for series in everything:
         metric = series.metric.get("__name__", "")
-        if metric == UNAME:
-            names.learn(series.metric)
-        elif channel_of(metric, series.metric):
-            known.append(series)
-        else:
+        labels = normalized(series.metric)
+        channel = channel_of(labels["__name__"], labels)
+        if channel is None:
             unknown[one_line(metric) or "results without a name"] += len(series.values)
+            continue
+        known.append(series)
+        if channel.form in OF_GPUS or channel.form is Form.NAME:
+            identifying.append((series, channel.form in OF_GPUS))
     if not everything:
         raise InputError("holds no series: the store had none for that query and time", file=name)
-    if not known:
+    if len(known) == sum(not has_gpus for _, has_gpus in identifying):
         why = "has no series that Outrider knows: save a metric by its name, without a function"
         raise InputError(why, file=name)
     if unknown:
@@ -77,19 +86,36 @@ def read_files(sources: Sequence[Source], context: Context, fleet: Iterable[Node
     steps = (min((b[0] - a[0] for a, b in pairwise(x.values)), default=0.0) for x in known)
     if (step := median(steps)) > STEP_SECONDS_MAX:
         history.notes.append(f"Samples lie {step:,.0f} s apart: shorter faults may be missing.")
-    by_node: dict[str, list[Series]] = {}
-    for series in known:
-        by_node.setdefault(names.of(Target.of(series.metric)), []).append(series)
+    probes = probe_times(history.start, history.end, 2 * (PROBE_SECONDS + LOOKBACK_SECONDS))
+    for series, has_gpus in identifying:
+        names.learn(series.metric, has_gpus=has_gpus, probes=_sampled_at(series, probes))
     codes = CodeBook(context.overrides)
-    for node, own in sorted(by_node.items()):
+    for node, own in sorted(names.split(known).items()):
         signals = NodeSignals(node)
         found = NodeHistory(node, context, codes)
-        found.add(signals.read(own, is_partial=is_partial))
-        history.add_node(signals, found.finish())
-        times = {history.start, history.end, *(t for series in own for t, _ in series.values)}
-        spans = pairwise(sorted(times))
-        history.gaps += [Gap(node, a, b) for a, b in spans if b - a > GAP_SECONDS_MIN]
+        if reason := name_conflict(own, is_raw=False):
+            gaps = [Gap(node, history.start, history.end, EXPORTED_KINDS, reason)]
+        else:
+            found.add(signals.read(own, is_partial=is_partial))
+            gaps = [
+                Gap(node, *hole, kinds)
+                for exporter, kinds in KINDS_OF.items()
+                if (times := signals.scrapes.get(exporter))
+                for hole in holes(sorted(times), history.start, history.end, from_samples=True)
+            ]
+        history.add_node(signals, found.finish(), gaps)
+    if not history.samples:
+        raise InputError(history.why_nothing("holds no samples"), file=name)
+    history.notes += names.notes(history.gpus)
     return history
+
+
+def _sampled_at(series: Series, probes: list[float]) -> Iterator[float]:
+    """Yield the probes shortly before which a series has a sample."""
+    for t in probes:
+        at = bisect_right(series.values, t, key=lambda sample: sample[0])
+        if at and t - series.values[at - 1][0] <= PROBE_SECONDS:
+            yield t
 
 
 def _series(source: Source, history: History) -> Iterator[Series]:

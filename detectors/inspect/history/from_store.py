@@ -5,32 +5,50 @@ What cannot be read is named in the result.
 
 import math
 from collections.abc import Callable, Iterable, Iterator
+from dataclasses import dataclass, field
 from functools import partial
 from typing import Final
 
 from detectors.inspect.context import Context
 from detectors.inspect.history.episodes import NodeHistory
 from detectors.inspect.history.pieces import Pieces, side_by_side, unread_text
+from detectors.inspect.history.raw_hours import MARGIN_SECONDS, RawHours
 from detectors.inspect.history.records import Gap, History, PastIncident
 from detectors.inspect.history.search import HOUR, Marks, Search
 from detectors.prometheus.answers import Series
 from detectors.prometheus.client import PAUSES_SECONDS, Store, StoreError
+from detectors.prometheus.exporter_gaps import (
+    EXPORTED_KINDS,
+    KINDS_OF,
+    NO_SERIES,
+)
+from detectors.prometheus.name_conflicts import name_conflict
 from detectors.prometheus.node_names import NodeNames
 from detectors.prometheus.node_signals import NodeSignals
-from detectors.prometheus.screens import Metric, without_gauges
-from detectors.prometheus.survey import NO_KNOWN_SERIES, Survey, read_samples, survey
+from detectors.prometheus.samples import SampleReader
+from detectors.prometheus.screens import GpuLimits, Metric, without_gauges
+from detectors.prometheus.survey import NO_KNOWN_SERIES, Survey, survey
 from outrider.catalogue.codes import CodeBook
 from outrider.cli.plurals import counted
+from outrider.coverage import host_list
 from outrider.errors import InputError
 from outrider.fleet import Node
 
-#: Samples are read from so long before a marked hour to so long after it, seconds.
-MARGIN_SECONDS: Final = 600
 #: One query for samples covers so many minutes at most.
 SAMPLES_MINUTES_MAX: Final = 200
 
 #: Called with the name of a pass, and the share of it that is done.
 OnProgress = Callable[[str, float], None]
+
+
+@dataclass(slots=True)
+class _NodeResult:
+    """One node's series at their end, its incidents, and what could not be seen or read."""
+
+    signals: NodeSignals
+    incidents: list[PastIncident] = field(default_factory=list)
+    gaps: list[Gap] = field(default_factory=list)
+    unread: list[str] = field(default_factory=list)
 
 
 class StoreHistory:
@@ -48,7 +66,8 @@ class StoreHistory:
         self._store = store
         self._context = context
         self._codes = CodeBook(context.overrides)
-        self._names = NodeNames(fleet)
+        self._names = NodeNames(fleet, store.section.node_label)
+        self._samples = SampleReader(store)
         self._on_progress = on_progress
         self._history = History(store.name, start, end)
         self._hours = range(math.floor(start / HOUR) + 1, math.ceil(end / HOUR) + 1)
@@ -64,24 +83,23 @@ class StoreHistory:
         store, history = self._store, self._history
         self._survey = await self._first_answer()
         store.pauses_seconds = PAUSES_SECONDS
-        ratio = self._context.reading_limits.gpu_slow_ratio
+        configured = self._context.reading_limits
+        limits = GpuLimits(configured.gpu_slow_ratio, configured.gpu_hot_celsius)
         on_progress = partial(self._on_progress, "searching")
-        search = Search(store, self._survey, self._hours, ratio, on_progress)
-        self._nodes = await search.run(self._names)
+        search = Search(store, self._survey, self._hours, self._names, limits, on_progress)
+        self._nodes = await search.run(history.start, history.end)
         history.unread += sorted(search.unread)
         try:
             await self._replay_all()
         except StoreError as error:
             if not history.gpus:
                 raise
-            left = len(self._judged()) - len(history.gpus)
+            left = len(self._judged()) - len(history.gpus) - len(history.unjudged)
             history.unread.append(f"{counted(left, 'node')}, because reading stopped: {error}")
         if not history.samples:
-            why = f"cannot be read: {history.unread[0]}" if history.unread else NO_KNOWN_SERIES
-            raise InputError(why, file=store.name)
+            raise InputError(history.why_nothing(NO_KNOWN_SERIES), file=store.name)
         history.unread += [f"what the store left out; it warns: {one}" for one in store.warnings]
-        if others := len(self._nodes) - len(self._judged()):
-            history.notes.append(f"Not judged: {counted(others, 'machine')} without GPU series.")
+        self._note_nodes()
         if names := self._survey.pages_only:
             history.notes.append(f"Judged only on a saved page: {', '.join(names)}.")
         return history
@@ -97,59 +115,93 @@ class StoreHistory:
         self._store.pauses_seconds = PAUSES_SECONDS
         return await survey(self._store, history.start, history.end)
 
+    def _note_nodes(self) -> None:
+        """Note how the nodes were named, and which machines were not judged."""
+        history, judged = self._history, self._judged()
+        history.notes += self._names.notes(judged)
+        if others := sorted(self._nodes.keys() - judged.keys()):
+            history.notes.append(
+                f"Not judged: {counted(len(others), 'machine')} without GPU series."
+            )
+            history.notes.append(
+                f"If one of these has GPUs, its labels differ: {host_list(others)}."
+            )
+        for name, node in self._names.fleet.items():
+            if node.gpus and name not in judged:
+                history.unjudged[name] = f"[fleet] has GPUs there, and {NO_SERIES} of them"
+
     def _judged(self) -> dict[str, Marks]:
-        """Return the nodes with GPUs; all machines, if nothing in the store counts GPUs."""
-        with_gpus = {node: marks for node, marks in self._nodes.items() if marks.seen}
-        return with_gpus or {node: one for node, one in self._nodes.items() if one.is_machine}
+        """Return the nodes with GPUs; all machines, if the store has no series of GPUs."""
+        nodes = self._nodes.items()
+        with_gpus = {node: marks for node, marks in nodes if "gpus" in marks.exporters}
+        return with_gpus or {node: marks for node, marks in nodes if "host" in marks.exporters}
 
     async def _replay_all(self) -> None:
         judged = self._judged()
         total = sum(len(marks.hours) for marks in judged.values())
         done = 0
 
-        def add(result: tuple[NodeSignals, list[PastIncident], list[str]]) -> None:
+        def add(result: _NodeResult) -> None:
             nonlocal done
-            signals, incidents, unread = result
-            marks = judged[signals.node]
-            self._history.add_node(signals, incidents)
-            self._history.unread += unread
-            self._history.gaps += self._gaps(signals.node, marks)
-            done += len(marks.hours)
+            self._history.add_node(result.signals, result.incidents, result.gaps)
+            self._history.unread += result.unread
+            done += len(judged[result.signals.node].hours)
             self._on_progress("replaying", done / max(total, 1))
 
         jobs = (partial(self._replay, node, judged[node]) for node in sorted(judged))
         await side_by_side(jobs, self._store.section.concurrent_queries, add)
         self._history.measures |= {one.channel.measure for one in self._survey.metrics}
 
-    async def _replay(
-        self, node: str, marks: Marks
-    ) -> tuple[NodeSignals, list[PastIncident], list[str]]:
-        """Return a node's series at their end, its incidents, and what could not be read."""
-        signals = NodeSignals(node, self._names.fleet.get(node))
+    async def _replay(self, node: str, marks: Marks) -> _NodeResult:
+        result = _NodeResult(NodeSignals(node, self._names.fleet.get(node)))
+        signals = result.signals
         found = NodeHistory(node, self._context, self._codes)
-        unread = []
+        conflict: tuple[float, str] | None = None
         for hours in _rows(marks.hours):
             # Gauges are most of the work, and say no more here than in the hours that are not read.
             has_gauges = not marks.gauge_hours.isdisjoint(hours)
             metrics = self._survey.metrics if has_gauges else without_gauges(self._survey.metrics)
-            ask = partial(self._ask_minutes, metrics, marks)
+            ask = partial(self._ask_minutes, node, metrics, marks)
             pieces = Pieces(self._store, SAMPLES_MINUTES_MAX, SAMPLES_MINUTES_MAX)
+            row = RawHours(self._span(self._minutes(hours)))
             partial_answers = self._store.partial_answers
             async for minutes, answer in pieces.read(ask, self._minutes(hours)):
                 is_partial = self._store.partial_answers > partial_answers
                 partial_answers = self._store.partial_answers
+                start = self._span(minutes)[0]
                 if isinstance(answer, str):
-                    unread.append(unread_text(node, minutes, 60, answer))
+                    result.unread.append(unread_text(node, minutes, 60, answer))
+                    row.is_whole = False
+                elif reason := name_conflict(answer):
+                    conflict = conflict or (start, reason)
+                    row.is_whole = False
                 else:
+                    if conflict and answer:
+                        result.gaps.append(
+                            Gap(node, conflict[0], start, EXPORTED_KINDS, conflict[1])
+                        )
+                        conflict = None
                     found.add(signals.read(answer, with_gauges=has_gauges, is_partial=is_partial))
-        return signals, found.finish(), unread
+                    row.add(answer, signals.scrapes)
+            result.gaps += row.gaps(node, marks, hours)
+        if conflict:
+            result.gaps.append(
+                Gap(node, conflict[0], self._history.end, EXPORTED_KINDS, conflict[1])
+            )
+        result.gaps += self._hours_without_series(node, marks)
+        result.incidents = found.finish()
+        return result
 
     async def _ask_minutes(
-        self, metrics: list[Metric], marks: Marks, minutes: range
+        self, node: str, metrics: list[Metric], marks: Marks, minutes: range
     ) -> list[Series]:
-        start = max((minutes[0] - 1) * 60, self._history.start)
-        end = min(minutes[-1] * 60, self._history.end)
-        return await read_samples(self._store, metrics, self._names, marks.targets, start, end)
+        labels = self._survey.labels
+        found = await self._samples.read(metrics, labels, marks.targets, *self._span(minutes))
+        return self._names.split(found).get(node, [])
+
+    def _span(self, minutes: range) -> tuple[float, float]:
+        history = self._history
+        return max((minutes[0] - 1) * 60, history.start), min(minutes[-1] * 60, history.end)
 
     def _minutes(self, hours: range) -> range:
         """Return the minutes to read for some hours. Minute n ends at the Unix time n * 60."""
@@ -157,20 +209,19 @@ class StoreHistory:
         end = min(hours[-1] * HOUR + MARGIN_SECONDS, self._history.end)
         return range(math.floor(start / 60) + 1, math.ceil(end / 60) + 1)
 
-    def _gaps(self, node: str, marks: Marks) -> Iterator[Gap]:
-        """Yield the whole hours in which a node has no series of its GPUs."""
-        if not marks.seen:
-            return
-        since = None
-        for at, hour in enumerate([*self._hours, self._hours.stop]):
-            start = (hour - 1) * HOUR
-            # The last hour has only begun.
-            is_whole = hour * HOUR <= self._history.end
-            if is_whole and not marks.seen >> at & 1:
-                since = start if since is None else since
-            elif since is not None:
-                yield Gap(node, max(since, self._history.start), start)
-                since = None
+    def _hours_without_series(self, node: str, marks: Marks) -> Iterator[Gap]:
+        """Yield the whole hours in which an exporter of a node has no series."""
+        for exporter, seen in marks.seen.items():
+            since = None
+            for at, hour in enumerate([*self._hours, self._hours.stop]):
+                start = (hour - 1) * HOUR
+                # The last hour has only begun.
+                is_whole = hour * HOUR <= self._history.end
+                if is_whole and not seen >> at & 1:
+                    since = start if since is None else since
+                elif since is not None:
+                    yield Gap(node, max(since, self._history.start), start, KINDS_OF[exporter])
+                    since = None
 
 
 def _rows(hours: set[int]) -> Iterator[range]:

@@ -18,6 +18,14 @@ _OPTIONS: Final = (
         help="Begin there: 7d, or a date (default: 30 days before the end).",
     ),
     click.option("--until", metavar="TIME", help="End there (default: now)."),
+    click.option(
+        "--selector",
+        metavar="MATCHERS",
+        help='Read only the series with these labels, such as cluster="east".',
+    ),
+    click.option(
+        "--node-label", metavar="LABEL", help="Name the nodes by this label, if labels conflict."
+    ),
     click.option("--sacct", type=_FILE, help="Saved output of sacct: show the jobs that were hit."),
     click.option("--run-sacct", is_flag=True, help="Ask sacct itself for the jobs."),
     click.option("--token-file", type=_FILE, help="File with the store's bearer token."),
@@ -41,6 +49,8 @@ class HistoryOptions:
     prometheus: str | None = None
     since: str | None = None
     until: str | None = None
+    selector: str | None = None
+    node_label: str | None = None
     sacct: Path | None = None
     run_sacct: bool = False
     token_file: Path | None = None

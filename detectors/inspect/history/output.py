@@ -7,15 +7,16 @@ from dataclasses import asdict
 from typing import Final
 
 import click
+import msgspec
 
 from detectors.inspect.history.accounting import JobRun
 from detectors.inspect.history.job_losses import ASSUMPTIONS, Hit, JobLosses
-from detectors.inspect.history.records import History, PastIncident, date_text
-from detectors.prometheus.survey import unseen_faults
+from detectors.inspect.history.records import Gap, History, PastIncident, date_text
+from detectors.prometheus.exporter_gaps import KINDS_OF, NO_SERIES, unseen_faults
 from outrider.catalogue.codes import CodeBook, read_code
 from outrider.cli.plurals import counted
+from outrider.coverage import host_list
 from outrider.explain.entries import REPAIRS
-from outrider.parsers.hostlist import compress
 from outrider.protocol.wire import JsonObject
 from outrider.signals import Signal
 
@@ -49,6 +50,8 @@ def print_text(history: History, jobs: JobLosses | None, codes: CodeBook, *, in_
     _echo(f"{count} on {size}, {span}.", bold=True)
     for fault, number in Counter(one.fault for one in history.incidents).most_common():
         _echo(f"  {number:5} {fault}")
+    coverage = history.coverage()
+    _echo(f"Coverage: {coverage.headline()}.", fg=None if coverage.is_complete else "red")
     if jobs is not None:
         _print_jobs(jobs, in_full=in_full)
     notes = limits(history, jobs, codes, in_full=in_full)
@@ -118,16 +121,12 @@ def limits(
 ) -> list[str]:
     """Return what the result cannot show."""
     notes = list(history.notes)
-    spans: dict[tuple[float, float], list[str]] = {}
-    for gap in history.gaps:
-        spans.setdefault((gap.start, gap.end), []).append(gap.node)
-    largest = sorted(spans, key=lambda span: (span[0] - span[1]) * len(spans[span]))
-    for start, end in sorted(largest[: None if in_full else LISTED]):
-        nodes = spans[start, end]
-        which = "any node" if len(nodes) == len(history.gpus) > 1 else compress(nodes)[:200]
-        notes.append(f"Unknown: no series of {which} from {date_text(start)} to {date_text(end)}.")
-    if not in_full and len(spans) > LISTED:
-        notes.append(f"Unknown: {len(spans) - LISTED} shorter gaps; --all lists them.")
+    notes += _gap_notes(history, in_full=in_full)
+    if names := sorted(history.unknown_interfaces):
+        notes.append(
+            f"Not judged, because no series shows that they are hardware: the network interfaces"
+            f" {host_list(names)}."
+        )
     old = [
         f"{subject.node} gpu {subject.gpu} (Xid {code})"
         for subject, code in history.old_xids
@@ -148,6 +147,35 @@ def limits(
         notes.append("The accounting counts no GPUs, so each job has all GPUs of its nodes.")
     notes.append("Series do not show hangs, errors of programs or why a node was silent.")
     return notes
+
+
+def _gap_notes(history: History, *, in_full: bool) -> Iterator[str]:
+    """Yield the blind spots that have a reason, and then the times without series."""
+    for shared in history.coverage().gaps:
+        if shared.is_blind and (shared.reason != NO_SERIES or shared.until is None):
+            text = shared.text(f"{counted(shared.count, 'node')} ({shared.nodes})")
+            yield f"{text[0].upper()}{text[1:]}."
+    spans: dict[tuple[int, int, bool], list[str]] = {}
+    for gap in history.gaps:
+        if gap.reason == NO_SERIES:
+            # To the minute: each node is scraped at a second of its own.
+            span = (int(gap.start // 60 * 60), int(gap.end // 60 * 60))
+            spans.setdefault((*span, gap.kinds == KINDS_OF["gpus"]), []).append(gap.node)
+    largest = sorted(spans, key=lambda span: (span[0] - span[1]) * len(spans[span]))
+    for start, end, is_of_gpus in sorted(largest[: None if in_full else LISTED]):
+        nodes = spans[start, end, is_of_gpus]
+        which = "any node" if len(nodes) == len(history.gpus) > 1 else host_list(nodes)
+        which = which if is_of_gpus else f"the ports and disks of {which}"
+        yield f"Unknown: no series of {which} from {date_text(start)} to {date_text(end)}."
+    if not in_full and len(spans) > LISTED:
+        yield f"Unknown: {len(spans) - LISTED} shorter gaps; --all lists them."
+
+
+def _gap_json(gap: Gap) -> JsonObject:
+    """Return a gap. Without `kinds` and `reason`, the node has no series of its GPUs."""
+    shown: JsonObject = {"node": gap.node, "start_t": gap.start, "end_t": gap.end}
+    is_plain = gap == Gap(gap.node, gap.start, gap.end)
+    return shown if is_plain else shown | {"kinds": gap.kinds, "reason": gap.reason}
 
 
 def json_lines(history: History, jobs: JobLosses | None, codes: CodeBook) -> Iterator[str]:
@@ -174,7 +202,8 @@ def json_lines(history: History, jobs: JobLosses | None, codes: CodeBook) -> Ite
         "nodes": len(history.gpus),
         "gpus": sum(history.gpus.values()),
         "samples_replayed": history.samples,
-        "gaps": [{"node": x.node, "start_t": x.start, "end_t": x.end} for x in history.gaps],
+        "gaps": [_gap_json(gap) for gap in history.gaps],
+        "coverage": msgspec.to_builtins(history.coverage()),
         "notes": limits(history, jobs, codes, in_full=False),
         "unread": history.unread,
     }

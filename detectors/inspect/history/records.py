@@ -1,12 +1,26 @@
 """What was found in a site's past, and what could not be seen of it."""
 
-from dataclasses import dataclass, field
+from collections.abc import Iterable, Iterator
+from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime
+from typing import Final
 
 from detectors.inspect.findings import EvidenceLine, Finding, FindingData, XidMark, finding
+from detectors.prometheus.exporter_gaps import (
+    HOLE_SECONDS,
+    KINDS_OF,
+    NO_SERIES,
+    all_blind,
+    exporter_gaps,
+)
+from detectors.prometheus.frozen_gauges import FROZEN_REASON
 from detectors.prometheus.node_signals import NodeSignals
+from outrider import coverage as watched
 from outrider.catalogue import FAULTS, RESPONSES, Culprit, Repair, Response
 from outrider.signals import Subject
+
+#: A shorter time without series is a boot or a restart: it is listed, but is no blind spot.
+BLIND_SECONDS: Final = 3600.0
 
 
 def date_text(t: float) -> str:
@@ -65,11 +79,18 @@ class PastIncident:
 
 @dataclass(frozen=True, slots=True)
 class Gap:
-    """A time in which a node has no series of its GPUs, or in which they could not be read."""
+    """A time in which some kinds of signals of a node were not seen."""
 
     node: str
     start: float
     end: float
+    kinds: tuple[str, ...] = KINDS_OF["gpus"]
+    reason: str = NO_SERIES
+
+    @property
+    def is_blind(self) -> bool:
+        """Whether it keeps the result from being a success."""
+        return self.reason != NO_SERIES or self.end - self.start >= BLIND_SECONDS
 
 
 @dataclass(slots=True)
@@ -78,6 +99,8 @@ class History:
 
     Attributes:
         gpus: each node that was judged, with the number of its GPUs.
+        kinds: the kinds of signals that each of them has series of.
+        unjudged: the other nodes that should have been judged, with the reason.
         measures: what any of them has series of.
         samples: those that were replayed.
         notes: what else limits the result.
@@ -89,6 +112,9 @@ class History:
     end: float
     incidents: list[PastIncident] = field(default_factory=list)
     gpus: dict[str, int] = field(default_factory=dict)
+    kinds: dict[str, set[str]] = field(default_factory=dict)
+    unjudged: dict[str, str] = field(default_factory=dict)
+    unknown_interfaces: set[str] = field(default_factory=set)
     measures: set[str] = field(default_factory=set)
     samples: int = 0
     gaps: list[Gap] = field(default_factory=list)
@@ -96,11 +122,74 @@ class History:
     notes: list[str] = field(default_factory=list)
     unread: list[str] = field(default_factory=list)
 
-    def add_node(self, signals: NodeSignals, incidents: list[PastIncident]) -> None:
-        """Add a node whose series have been read to their end."""
+    def add_node(
+        self, signals: NodeSignals, incidents: list[PastIncident], gaps: list[Gap]
+    ) -> None:
+        """Add a node whose series have been read to their end. Its `gaps` may overlap."""
+        if not signals.samples:
+            self.unjudged[signals.node] = max(
+                (gap.reason for gap in gaps), key=len, default=NO_SERIES
+            )
+            return
+        frozen = (Gap(signals.node, *span, reason=FROZEN_REASON) for span in signals.frozen_spans())
+        self.gaps += _without_overlaps([*gaps, *frozen])
+        self.kinds[signals.node] = signals.kinds
+        self.unknown_interfaces |= signals.unknown_interfaces
         self.incidents += incidents
         self.gpus[signals.node] = signals.gpus
         self.measures |= signals.measures
         self.samples += signals.samples
         for gpu, code in signals.old_xids():
             self.old_xids.append((Subject(node=signals.node, gpu=gpu.gpu), code))
+
+    def why_nothing(self, otherwise: str) -> str:
+        """Return why no sample was judged."""
+        if self.unread:
+            return f"cannot be read: {self.unread[0]}"
+        for node, reason in self.unjudged.items():
+            if reason != NO_SERIES:
+                return f"no node can be judged; {node}: {reason}"
+        return otherwise
+
+    def coverage(self) -> watched.Coverage:
+        """Return what was watched from `start` to `end`."""
+        gaps = {node: exporter_gaps(kinds) for node, kinds in self.kinds.items()}
+        for gap in self.gaps:
+            if gap.is_blind:
+                shown = watched.Gap(
+                    kinds=gap.kinds, reason=gap.reason, since=gap.start, until=gap.end
+                )
+                gaps[gap.node] += (shown,)
+        gaps |= {node: all_blind(reason) for node, reason in self.unjudged.items()}
+        return watched.summarize(gaps.items())
+
+
+def _without_overlaps(gaps: list[Gap]) -> Iterator[Gap]:
+    """Join the gaps of a node. One with a reason, or of its GPUs, stands for others at its time."""
+    explained = _joined(gap for gap in gaps if gap.reason != NO_SERIES)
+    yield from explained
+    for kinds in KINDS_OF.values():
+        missing = _joined(gap for gap in gaps if (gap.reason, gap.kinds) == (NO_SERIES, kinds))
+        for other in explained:
+            missing = [
+                rest
+                for gap in missing
+                for rest in (
+                    replace(gap, end=min(gap.end, other.start)),
+                    replace(gap, start=max(gap.start, other.end)),
+                )
+                if rest == gap or rest.end - rest.start > HOLE_SECONDS
+            ]
+        yield from missing
+        explained = [*explained, *missing]
+
+
+def _joined(gaps: Iterable[Gap]) -> list[Gap]:
+    found: list[Gap] = []
+    for gap in sorted(gaps, key=lambda one: (one.reason, one.kinds, one.start)):
+        last = found[-1] if found else None
+        if last and (last.reason, last.kinds) == (gap.reason, gap.kinds) and gap.start <= last.end:
+            found[-1] = replace(last, end=max(last.end, gap.end))
+        else:
+            found.append(gap)
+    return found

@@ -5,21 +5,22 @@ samples. So a screen with an outline is first asked for one number in six hours,
 only where those numbers move. Hour n ends at the Unix time n * 3600, period n at n * 21600.
 """
 
+import asyncio
 import math
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterator
-from dataclasses import dataclass, field
-from functools import partial
+from dataclasses import dataclass, field, replace
+from functools import lru_cache, partial
 from itertools import groupby
 from typing import Final
 
 from detectors.inspect.history.pieces import Pieces, side_by_side, unread_text
 from detectors.prometheus.answers import Series
-from detectors.prometheus.channels import CONDITION
-from detectors.prometheus.client import Store
-from detectors.prometheus.node_names import UNAME, NodeNames, Target
-from detectors.prometheus.screens import OUTLINE_HOURS, VALUE_MAX, Screen, screens
-from detectors.prometheus.survey import Survey, uname_query
+from detectors.prometheus.client import Store, StoreError
+from detectors.prometheus.labels import Target
+from detectors.prometheus.node_names import NodeNames
+from detectors.prometheus.screens import OUTLINE_HOURS, VALUE_MAX, GpuLimits, Screen, screens
+from detectors.prometheus.survey import Survey, learn_machines, probe_machines, probe_times
 
 HOUR: Final = 3600
 #: Hours in the first query of a screen, and in any.
@@ -41,22 +42,27 @@ class Marks:
 
     Attributes:
         hours: those to read; `gauge_hours`: those of them with unusual gauges of GPUs.
-        seen: bit i is set if its GPUs have series in the i-th hour that is searched.
+        exporters: `gpus` and `host`, as far as it has series of them.
+        seen: exporter -> a number whose bit i is set if it has series in the i-th searched hour.
+        expected: hours to read, each with a metric that must have samples in it.
     """
 
     targets: set[Target] = field(default_factory=set)
     hours: set[int] = field(default_factory=set)
     gauge_hours: set[int] = field(default_factory=set)
-    seen: int = 0
-    is_machine: bool = False
+    exporters: set[str] = field(default_factory=set)
+    seen: dict[str, int] = field(default_factory=lambda: defaultdict(int))
+    expected: set[tuple[int, str]] = field(default_factory=set)
 
     def add(self, other: "Marks") -> None:
         """Take in the marks of another target of the node."""
         self.targets |= other.targets
         self.hours |= other.hours
         self.gauge_hours |= other.gauge_hours
-        self.seen |= other.seen
-        self.is_machine |= other.is_machine
+        self.exporters |= other.exporters
+        self.expected |= other.expected
+        for exporter, bits in other.seen.items():
+            self.seen[exporter] |= bits
 
 
 @dataclass(slots=True)
@@ -84,7 +90,7 @@ class Search:
     """Searches some hours of a store.
 
     Args:
-        slow_ratio: share of its peers' clock below which a GPU is slow.
+        names: learns what the store calls its machines.
         on_progress: called with the share that is done.
 
     Attributes:
@@ -96,49 +102,68 @@ class Search:
         store: Store,
         survey: Survey,
         hours: range,
-        slow_ratio: float,
+        names: NodeNames,
+        limits: GpuLimits,
         on_progress: Callable[[float], None],
     ) -> None:
         self.unread: list[str] = []
         self._store = store
         self._survey = survey
         self._hours = hours
-        self._screens = partial(screens, survey.metrics, store.section.labels, HOUR, slow_ratio)
+        self._screens = lru_cache(maxsize=64)(
+            partial(screens, survey.metrics, survey.labels, HOUR, limits)
+        )
+        self._names = names
         self._on_progress = on_progress
         self._done = [0.0] * len(self._screens())
         self._marks: dict[Target, Marks] = {}
+        #: By their queries: two screens may have the same outline.
+        self._outlines: dict[str, tuple[list[_Span], dict[Target, _Outline]]] = {}
+        self._outline_locks: dict[str, asyncio.Lock] = defaultdict(asyncio.Lock)
 
-    async def run(self, names: NodeNames) -> dict[str, Marks]:
-        """Return the marks of each node; `names` learns what the store calls its machines."""
+    async def run(self, start: float, end: float) -> dict[str, Marks]:
+        """Return the marks of each node. The hours were chosen for the time `start` to `end`."""
         jobs = [partial(self._search, number) for number in range(len(self._done))]
-        jobs += [partial(self._learn, names)] if self._survey.has_uname else []
+        jobs.append(partial(self._learn, start, end))
         await side_by_side(jobs, self._store.section.concurrent_queries, lambda _: None)
         nodes: dict[str, Marks] = defaultdict(Marks)
         # A node keeps the first of its names, which must not depend on the order of the answers.
-        for target in sorted(self._marks, key=lambda one: (not self._marks[one].seen, one)):
-            nodes[names.of(target)].add(self._marks[target])
+        for target in sorted(
+            self._marks, key=lambda x: ("gpus" not in self._marks[x].exporters, x)
+        ):
+            names, marks = self._names.nodes_of(target), self._marks[target]
+            for name in names:
+                nodes[name].add(marks if len(names) == 1 else replace(marks, expected=set()))
         return dict(nodes)
 
-    async def _learn(self, names: NodeNames) -> None:
+    async def _learn(self, start: float, end: float) -> None:
         async def ask(hours: range) -> list[Series]:
-            query = uname_query(self._store, len(hours) * HOUR)
-            return await self._store.query(query, hours[-1] * HOUR)
+            span = range((hours[0] - 1) * HOUR, min(hours[-1] * HOUR, math.ceil(end)))
+            await learn_machines(self._store, self._survey, self._names, span)
+            return []
 
+        what = "the names of machines"
         async for hours, answer in self._pieces(1).read(ask, self._hours):
             if isinstance(answer, str):
-                self.unread.append(unread_text(UNAME, hours, HOUR, answer))
-                continue
-            for series in answer:
-                names.learn(series.metric)
+                self.unread.append(unread_text(what, hours, HOUR, answer))
+        try:
+            await probe_machines(self._store, self._survey, self._names, probe_times(start, end))
+        except StoreError as error:
+            if error.trouble != "too_large":
+                raise
+            self.unread.append(f"{what}: {error}")
 
     async def _search(self, number: int) -> None:
         screen = self._screens()[number]
-        outlines: dict[Target, _Outline] = defaultdict(_Outline)
-        spans = await self._spans(number, outlines)
+        async with self._outline_locks[screen.outline]:
+            if screen.outline not in self._outlines:
+                found: dict[Target, _Outline] = defaultdict(_Outline)
+                self._outlines[screen.outline] = (await self._spans(number, found), found)
+        spans, outlines = self._outlines[screen.outline]
         pieces = self._pieces(1)
         last: dict[Target, tuple[int, float]] = {}
         for span, instances in spans:
-            ask = partial(self._ask_hours, self._screens(instances)[number])
+            ask = partial(self._ask_hours, self._screens(frozenset(instances))[number])
             async for hours, answer in pieces.read(ask, span):
                 if isinstance(answer, str):
                     stop = self._hours.stop if pieces.has_given_up else hours.stop
@@ -150,8 +175,8 @@ class Search:
                 self._advance(number, hours[-1])
             if pieces.has_given_up:
                 break
-        for target, outline in outlines.items() if screen.counts_gpus else ():
-            self._repeat_seen(target, outline.steady)
+        for target, outline in outlines.items() if screen.counts_samples else ():
+            self._repeat_seen(target, screen.metric.channel.exporter, outline.steady)
 
     async def _spans(self, number: int, outlines: dict[Target, _Outline]) -> list[_Span]:
         """Return where a screen is needed for each hour, by its outline."""
@@ -170,13 +195,13 @@ class Search:
                 continue
             found: dict[int, set[str]] = defaultdict(set)
             for series in answer:
-                target = Target.of(series.metric)
+                target = self._names.target(series.metric)
                 outline = outlines[target]
                 for t, text in series.values:
                     period = math.ceil(t / HOUR / OUTLINE_HOURS)
-                    if not outline.is_steady(period, float(text), is_count=screen.counts_gpus):
+                    if not outline.is_steady(period, float(text), is_count=screen.counts_samples):
                         found[period].add(target.instance)
-                    elif screen.counts_gpus:
+                    elif screen.counts_samples:
                         outline.steady.append(period)
             moving |= {at: one if len(one) <= INSTANCES_MAX else None for at, one in found.items()}
             self._advance(number, periods[-1] * OUTLINE_HOURS)
@@ -211,27 +236,35 @@ class Search:
         self._on_progress(sum(self._done) / len(self._done))
 
     def _mark(self, screen: Screen, series: Series, last: dict[Target, tuple[int, float]]) -> None:
-        target = Target.of(series.metric)
+        target = self._names.target(series.metric)
+        exporter = screen.metric.channel.exporter
         marks = self._marks.setdefault(target, Marks({target}))
-        marks.is_machine = marks.is_machine or screen.name != CONDITION
+        marks.exporters.add(exporter)
         last_hour, before = last.get(target, (0, None))
         for t, text in series.values:
             hour = math.ceil(t / HOUR)
             value = float(text)
             if screen.is_marked(value, before, after_gap=hour > last_hour + 1):
                 marks.hours.add(hour)
+                marks.expected.add((hour, screen.metric.name.lower()))
                 if screen.is_of_gauges:
                     marks.gauge_hours.add(hour)
-            if screen.counts_gpus and hour in self._hours:
-                marks.seen |= 1 << (hour - self._hours.start)
+                # A gap that lies evenly in two hours changes no number between them.
+                if screen.marks == "gap" and before is not None and value > before:
+                    marks.hours.add(last_hour)
+            if screen.counts_samples and hour in self._hours:
+                marks.seen[exporter] |= 1 << (hour - self._hours.start)
             last_hour = hour
             before = value
             last[target] = (hour, value)
 
-    def _repeat_seen(self, target: Target, steady: list[int]) -> None:
-        """Let GPUs be seen in each steady period as in the one before: it has as many samples."""
+    def _repeat_seen(self, target: Target, exporter: str, steady: list[int]) -> None:
+        """Copy the hours with series to each steady period: it has as many samples as the last."""
         if (marks := self._marks.get(target)) is None:
             return
+        seen = marks.seen
         for period in steady:
             at = (period - 1) * OUTLINE_HOURS + 1 - self._hours.start
-            marks.seen |= (marks.seen >> (at - OUTLINE_HOURS) & (1 << OUTLINE_HOURS) - 1) << at
+            seen[exporter] |= (
+                seen[exporter] >> (at - OUTLINE_HOURS) & (1 << OUTLINE_HOURS) - 1
+            ) << at

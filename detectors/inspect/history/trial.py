@@ -77,7 +77,7 @@ def inspect_history(
         print_text(history, jobs, codes, in_full=show_all)
     if any(one.height >= RESPONSES.index("page") for one in history.incidents):
         return 1
-    return 0 if is_complete and not history.unread else 2
+    return 0 if is_complete and not history.unread and history.coverage().is_complete else 2
 
 
 async def _read(
@@ -116,6 +116,8 @@ def _section(options: HistoryOptions, configured: PrometheusSection) -> Promethe
         values["token_file"] = str(options.token_file or "")
         values["login_file"] = str(options.login_file or "")
     values["ca_file"] = str(options.ca_file or values["ca_file"])
+    values["selector"] = options.selector or values["selector"]
+    values["node_label"] = options.node_label or values["node_label"]
     for header in options.headers:
         name, colon, value = header.partition(":")
         if not colon:

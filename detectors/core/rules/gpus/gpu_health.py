@@ -61,6 +61,13 @@ PCIE_TIMES_PEERS: Final = 10.0
 
 #: A GPU works from this utilisation on (%); idle ones clock down on purpose.
 BUSY: Final = 50.0
+#: No data-centre GPU has a lower full clock, MHz. It stands in for one that was never seen.
+FULL_CLOCK_MIN: Final = 1200.0
+#: A GPU with a heavier workload runs into its power limit, which lowers its clock. So it is only
+#: compared with peers that draw this share of its power: at its limit, and if that is not known.
+LIKE_LOAD_AT_LIMIT: Final = 0.9
+LIKE_LOAD: Final = 0.75
+AT_LIMIT: Final = 0.95
 #: Words in the reasons for a low clock that mean heat, or lack of power.
 _HEAT: Final = ("thermal", "hw_slowdown", "power_brake")
 _SLOWS_THE_JOB: Final = "throttled_and_slow"
@@ -109,12 +116,17 @@ class _Card:
     #: Readings in a row that showed heat, or a clock below the peers'.
     hot: int = 0
     slow: int = 0
+    #: The same for a high temperature with a clock below its own, from a source without reasons.
+    overheated: int = 0
     #: The power supply holds it back, and not heat.
     braked: bool = False
     compared_t: float = float("-inf")
     #: Its faults for which the node is drained if they hold up a job.
     slowed_by: dict[str, None] = field(default_factory=dict)
     clock: float | None = None
+    #: The highest clock that it has had, or could have.
+    full_clock: float = FULL_CLOCK_MIN
+    watts: float | None = None
     temp: float | None = None
     memory_temp: float | None = None
     #: Power as a share of the limit, and the limit.
@@ -138,6 +150,14 @@ class _Card:
         """Return whether the GPU computes, so that its clock can be compared."""
         return self.clock is not None and (self.util or 0.0) >= BUSY
 
+    def has_load_of(self, other: "_Card") -> bool:
+        """Return whether its workload may be as heavy as another GPU's, by the power they draw."""
+        if self.watts is None or other.watts is None:
+            return True
+        if other.power is None:
+            return self.watts >= LIKE_LOAD * other.watts
+        return other.power < AT_LIMIT or self.watts >= LIKE_LOAD_AT_LIMIT * other.watts
+
 
 @dataclass(slots=True, eq=False)
 class _Shared:
@@ -157,6 +177,11 @@ class _Node:
     clock: float = 0.0
     #: Fault -> the GPUs that show it now.
     shared: dict[str, _Shared] = field(default_factory=dict)
+
+    def add_shared(self, fault: str, cards: list[_Card]) -> None:
+        """Note that some GPUs show one state together, before the first is reported alone."""
+        shared = self.shared.setdefault(fault, _Shared(cards[0].gpu))
+        shared.gpus |= {id(card.gpu): card.gpu for card in cards}
 
 
 class GpuHealthRule(Rule):
@@ -362,9 +387,13 @@ class GpuHealthRule(Rule):
         if payload.util is not None or signal.source != "nvml":
             card.util = payload.util
         card.clock = payload.sm_mhz
+        card.full_clock = max(card.full_clock, payload.sm_mhz or 0.0, payload.sm_mhz_max or 0.0)
+        card.watts = payload.power_w
         card.temp = payload.temp_c
         card.memory_temp = payload.memory_temp_c
-        if card.works() and not self._is_usual(card):
+        is_overheated = payload.throttle is None and self._is_hot_and_slow(card)
+        card.overheated = card.overheated + 1 if is_overheated else 0
+        if is_overheated or (card.works() and not self._is_usual(card)):
             self._compare(gpu.node, now)
         reasons = [str(one).lower() for one in payload.throttle or ()]
         clock, most = card.clock, payload.sm_mhz_max
@@ -373,10 +402,14 @@ class GpuHealthRule(Rule):
         card.hot = card.hot + 1 if hot else 0
         if card.hot >= self.thresholds.gpu_readings:
             self._report_heat(card, signal, reasons, now)
-        elif not hot and not card.slow:
+        elif not hot and not card.slow and not is_overheated:
             self._clear("gpu.thermal", gpu, now, "it runs at full clock again")
         if payload.recovery_action is not None:
             self._recovery(gpu, signal, int(payload.recovery_action), now)
+
+    def _is_hot_and_slow(self, card: _Card) -> bool:
+        is_slow = (card.clock or 0.0) < self.policy.gpu_slow_ratio * card.full_clock
+        return card.works() and is_slow and _is_hot(card, [], self.policy)
 
     def _report_heat(self, card: _Card, signal: Signal, reasons: list[str], now: float) -> None:
         text = f"throttled ({', '.join(reasons)})"
@@ -387,6 +420,11 @@ class GpuHealthRule(Rule):
         response = self._slowdown_response("gpu.thermal", card, is_severe=hard)
         piece = confirmation(now, signal.kind, card.gpu.subject(), text)
         code = "power_brake" if card.braked else "throttled"
+        # GPUs are read one after the other: those that lag by one reading are part of this.
+        node = self._nodes[card.gpu.node]
+        together = [one for one in node.cards if one.hot and one.hot >= card.hot - 1]
+        if len(together) >= SHARED_GPUS:
+            node.add_shared("gpu.thermal", together)
         self._put_shared("gpu.thermal", card.gpu, now, piece, text, code, response)
 
     def _recovery(self, gpu: Gpu, signal: Signal, action: int, now: float) -> None:
@@ -512,12 +550,28 @@ class GpuHealthRule(Rule):
     def _compare_cards(self, node: _Node, now: float) -> None:
         working = [card for card in node.cards if card.works()]
         node.clock = median(card.clock or 0.0 for card in working) if working else 0.0
+        overheated = [card for card in working if card.overheated]
+        is_node_hot = 2 * len(overheated) > len(working)
+        if is_node_hot:
+            self._report_hot_node(node, overheated, now)
         for card in node.cards:
-            self._compare_clock(card, [peer for peer in working if peer is not card], now)
+            if not (is_node_hot and card.overheated):
+                self._compare_clock(card, [peer for peer in working if peer is not card], now)
             if any(counter.grown for counter in card.counters.values()):
                 peers = [peer for peer in node.cards if peer is not card]
                 self._compare_corrected(card, peers, now)
                 self._compare_links(card, peers, now)
+
+    def _report_hot_node(self, node: _Node, cards: list[_Card], now: float) -> None:
+        """Report GPUs that are hot and slow together, so that no peer shows the usual clock."""
+        if min(card.overheated for card in cards) < self.thresholds.gpu_readings:
+            return
+        node.add_shared("gpu.thermal", cards)
+        for card in cards:
+            text = f"at {card.temp} C, its clock is down to {card.clock:.0f} MHz"
+            piece = confirmation(now, "gpu_state", card.gpu.subject(), text)
+            response = self._slowdown_response("gpu.thermal", card, is_severe=False)
+            self._put_shared("gpu.thermal", card.gpu, now, piece, text, "hot_and_slow", response)
 
     def _compare_clock(self, card: _Card, working: list[_Card], now: float) -> None:
         if card.compared_t >= card.seen_t:
@@ -530,8 +584,12 @@ class GpuHealthRule(Rule):
                 card.slow = 0
                 self._clear("gpu.slow", card.gpu, now, "it runs as fast as its peers again")
             return
-        card.slow += 1
         is_hot = _is_hot(card, working, self.policy)
+        alike = [peer.clock or 0.0 for peer in working if peer.has_load_of(card)]
+        is_slow = bool(alike) and (card.clock or 0.0) < self.policy.gpu_slow_ratio * median(alike)
+        if not (is_slow or is_hot or card.hot):
+            return
+        card.slow += 1
         if card.slow < self.thresholds.gpu_readings or (card.hot and card.braked and not is_hot):
             return
         text = f"its clock is at {share:.0%} of its peers'"

@@ -1,0 +1,68 @@
+"""Read the raw samples of some scrape targets."""
+
+import math
+from collections import defaultdict
+from collections.abc import Collection, Iterable, Iterator
+
+from detectors.prometheus.answers import Series
+from detectors.prometheus.client import Store, StoreError
+from detectors.prometheus.labels import StoreLabels, Target, one_of
+from detectors.prometheus.screens import Metric, device_matchers
+
+
+class SampleReader:
+    """Reads from one store.
+
+    One query with a pattern of metric names is 20 to 50 times fewer requests than one for each
+    name. Google's and Azure's managed stores take exact names only, so a store that has never
+    answered a pattern with samples is asked for each name.
+    """
+
+    def __init__(self, store: Store) -> None:
+        self._store = store
+        self._takes_patterns: bool | None = None
+
+    async def read(
+        self,
+        metrics: Collection[Metric],
+        labels: StoreLabels,
+        targets: Collection[Target],
+        start: float,
+        end: float,
+    ) -> list[Series]:
+        """Return the samples as they were scraped. Series of other targets may be among them."""
+        span = f"[{math.ceil(end - start)}s]"
+        names = sorted({metric.name for metric in metrics})
+        places = [[*device_matchers(labels), *place] for place in _places(targets)]
+        if self._takes_patterns is not False:
+            pattern = f"__name__=~{one_of(names)}"
+            try:
+                found = await self._ask(
+                    (labels.selector("", [pattern, *x]) for x in places), span, end
+                )
+            except StoreError as error:
+                if self._takes_patterns or error.trouble != "too_large":
+                    raise
+            else:
+                if found or self._takes_patterns:
+                    self._takes_patterns = True
+                    return found
+        found = await self._ask(
+            (labels.selector(name, x) for name in names for x in places), span, end
+        )
+        if found and self._takes_patterns is None:
+            self._takes_patterns = False
+        return found
+
+    async def _ask(self, selectors: Iterable[str], span: str, end: float) -> list[Series]:
+        return [series for one in selectors for series in await self._store.query(one + span, end)]
+
+
+def _places(targets: Iterable[Target]) -> Iterator[list[str]]:
+    """Yield matchers that select the targets, one list for those that have the same labels."""
+    alike: dict[tuple[str, ...], list[Target]] = defaultdict(list)
+    for target in targets:
+        alike[tuple(name for name, _ in target.labels)].append(target)
+    for names, own in alike.items():
+        values = ({target.labels[at][1] for target in own} for at in range(len(names)))
+        yield [f"{name}=~{one_of(each)}" for name, each in zip(names, values, strict=True)]
