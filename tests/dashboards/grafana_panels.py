@@ -12,8 +12,7 @@ VALUES = {
     "$job": ".*",
     "$fault": ".*",
     "$switch": ".*",
-    "$dcgm": ".*",
-    "$host": ".*",
+    "$scope": ".*",
     "$__rate_interval": "10s",
     "$__range_s": "10",
     "$__range": "10s",
@@ -55,6 +54,7 @@ def choices(boards: dict[str, dict[str, Any]]) -> Iterator[Choice]:
 
 def filled(text: str) -> str:
     """Return an expression with the variables replaced, as Grafana sends it."""
+    text = re.sub(r'(\w+)="\$\w+"', r'\1=~".+"', text)  # any single value
     for name, value in VALUES.items():
         text = text.replace(name, value)
     return text

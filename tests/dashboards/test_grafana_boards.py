@@ -198,7 +198,19 @@ def test_fleet_charts_use_recorded_series(one: Expression) -> None:
         for variable in BOARDS[one.board]["templating"]["list"]
         if not variable.get("includeAll")
     ]
-    assert not raw or any(f'{name}=~"${name}"' in one.expr for name in chosen), raw
+    assert not raw or any(
+        f'{name}="${name}"' in one.expr or f'{name}=~"${name}"' in one.expr for name in chosen
+    ), raw
+
+
+@BY_UID
+def test_a_variable_that_grafana_does_not_escape_is_no_pattern(board: dict[str, Any]) -> None:
+    """Grafana escapes only variables with several values, so `llama+moe` would not match itself."""
+    variables = board["templating"]["list"]
+    single = {one["name"] for one in variables if not (one.get("multi") or one.get("includeAll"))}
+    queries = [one.expr for one in expressions({"": board})] + [one["query"] for one in variables]
+    in_patterns = {name for query in queries for name in re.findall(r'~"\$(\w+)', query)}
+    assert not in_patterns & single
 
 
 def test_links_use_configured_addresses() -> None:

@@ -1,7 +1,7 @@
 """The dashboard "Exporters": the series of dcgm-exporter and node_exporter, without agents.
 
 These series have no label `site`, and no label that names the node at every site. So they are
-selected by their scrape target.
+selected by their scrape target, and by the label `cluster` where the store has one.
 """
 
 from typing import Any, Final
@@ -20,26 +20,31 @@ from dashboards.grafana.panels import (
     Number,
     table_panel,
 )
+from outrider.parsers.dcgm import field_names
 
 _STEP: Final = "$__rate_interval"
-_KEEP: Final = "&${cluster:queryparam}&${__url_time_range}"
+_KEEP: Final = "&${cluster:queryparam}&${scope:queryparam}&${__url_time_range}"
+_SCOPE: Final = 'cluster=~"$scope"'
 _HERE: Final = "/d/outrider-exporters?var-"
 _TO_GPUS: Final = ("Its GPUs", _HERE + "dcgm=${__data.fields.instance}&${host:queryparam}" + _KEEP)
 _TO_HOST: Final = ("Its host", _HERE + "host=${__data.fields.instance}&${dcgm:queryparam}" + _KEEP)
+#: A default field that DCGM has not renamed.
+_ANY_GPU: Final = "DCGM_FI_DEV_SM_CLOCK"
 #: dcgm-exporter calls its machine `Hostname`, newer versions `hostname`.
-_BY_GPU_NODE: Final = "by (instance, Hostname, hostname)"
+_BY_GPU_NODE: Final = "by (cluster, instance, Hostname, hostname)"
 
 
 def _nodes(state: str) -> str:
     return f'sum(max by (site, state) (outrider_nodes{{{SITE},state=~"{state}"}}))'
 
 
-def _gpu(field: str) -> str:
-    return f'DCGM_FI_DEV_{field}{{instance=~"$dcgm"}}'
+def _gpu(field: str, where: str = f'{_SCOPE},instance="$dcgm"') -> str:
+    """Return the series of a DCGM field under its earlier name and that of DCGM 4.6."""
+    return f"({' or '.join(f'{name}{{{where}}}' for name in field_names(field))})"
 
 
 def _host(metric: str, more: str = "") -> str:
-    return f'node_{metric}{{instance=~"$host"{more}}}'
+    return f'node_{metric}{{{_SCOPE},instance="$host"{more}}}'
 
 
 def _per_gpu(expr: str, what: str = "") -> dict[str, str]:
@@ -48,6 +53,11 @@ def _per_gpu(expr: str, what: str = "") -> dict[str, str]:
 
 def _per_port(expr: str, what: str = "") -> dict[str, str]:
     return {f"{{{{device}}}}/{{{{port}}}} {what}".strip(): f"max by (device, port) ({expr})"}
+
+
+def _gpu_growth(field: str) -> str:
+    where = f'{_SCOPE},instance="$dcgm"'
+    return " or ".join(_more(f"{name}{{{where}}}") for name in field_names(field))
 
 
 def _more(selector: str) -> str:
@@ -98,8 +108,8 @@ _GPUS: Final = (
     Chart(
         "NVLink and PCIe errors",
         "Growing NVLink recoveries show a faulty link, and steady PCIe replays a faulty slot.",
-        _per_gpu(_more(_gpu("NVLINK_RECOVERY_ERROR_COUNT_TOTAL")), "NVLink")
-        | _per_gpu(_more(_gpu("PCIE_REPLAY_COUNTER")), "PCIe"),
+        _per_gpu(_gpu_growth("NVLINK_RECOVERY_ERROR_COUNT_TOTAL"), "NVLink")
+        | _per_gpu(_gpu_growth("PCIE_REPLAY_COUNTER"), "PCIe"),
     ),
     Chart("Temperature", "GPU temperature.", _per_gpu(_gpu("GPU_TEMP")), "celsius"),
     Chart(
@@ -164,7 +174,8 @@ def board() -> Board:
         variables=(
             store(),
             cluster(),
-            _target("dcgm", "dcgm-exporter", "DCGM_FI_DEV_GPU_TEMP"),
+            choice("scope", "Label cluster", f"label_values({_ANY_GPU}, cluster)"),
+            _target("dcgm", "dcgm-exporter", _ANY_GPU),
             _target("host", "node_exporter", "node_uname_info"),
         ),
     )
@@ -182,17 +193,21 @@ def board() -> Board:
 
 
 def _target(name: str, label: str, metric: str) -> Any:
-    return choice(name, label, f"label_values({metric}, instance)", several=False, everything=False)
+    query = f"label_values({metric}{{{_SCOPE}}}, instance)"
+    return choice(name, label, query, several=False, everything=False)
 
 
 def _gpu_nodes() -> Any:
+    temperature = _gpu("GPU_TEMP", _SCOPE)
+    each = f"max by (cluster, instance, Hostname, hostname, gpu) {temperature}"
     queries = (
-        f"count {_BY_GPU_NODE} (max by (instance, Hostname, hostname, gpu) (DCGM_FI_DEV_GPU_TEMP))",
-        f"max {_BY_GPU_NODE} (DCGM_FI_DEV_GPU_TEMP)",
-        f"max {_BY_GPU_NODE} (DCGM_FI_DEV_XID_ERRORS)",
-        f"sum {_BY_GPU_NODE} (DCGM_FI_DEV_ECC_DBE_VOL_TOTAL)",
+        f"count {_BY_GPU_NODE} ({each})",
+        f"max {_BY_GPU_NODE} {temperature}",
+        f"max {_BY_GPU_NODE} {_gpu('XID_ERRORS', _SCOPE)}",
+        f"sum {_BY_GPU_NODE} {_gpu('ECC_DBE_VOL_TOTAL', _SCOPE)}",
     )
     columns = (
+        Column("cluster", "cluster"),
         Column("instance", "instance", link=_TO_GPUS),
         Column("Hostname", "Hostname"),
         Column("hostname", "hostname"),
@@ -206,13 +221,17 @@ def _gpu_nodes() -> Any:
 
 
 def _hosts() -> Any:
-    named = "* on (instance) group_left (nodename) max by (instance, nodename) (node_uname_info)"
+    names = f"max by (cluster, instance, nodename) (node_uname_info{{{_SCOPE}}})"
+    states = f"max by (cluster, instance, device, port) (node_infiniband_state_id{{{_SCOPE}}})"
+    # The names are the side with many series: an address may have several, and no join fails.
+    named = f"* on (cluster, instance) group_right () {names}"
     queries = (
-        "max by (instance, nodename) (node_uname_info)",
-        f"count by (instance) (node_infiniband_state_id) {named}",
-        f"sum by (instance) (node_infiniband_state_id >= bool 4) {named}",
+        names,
+        f"count by (cluster, instance) ({states}) {named}",
+        f"sum by (cluster, instance) ({states} >= bool 4) {named}",
     )
     columns = (
+        Column("cluster", "cluster"),
         Column("instance", "instance", link=_TO_HOST),
         Column("nodename", "node"),
         Column("Value #B", "RDMA ports"),

@@ -17,7 +17,8 @@ from dashboards.grafana.panels import (
     table_panel,
 )
 
-_JOB: Final = f'{SITE},job=~"$job"'
+#: Grafana escapes a variable for a pattern only if it can have several values.
+_JOB: Final = f'{SITE},job="$job"'
 _STEP: Final = f"job:outrider_job_step:min{{{_JOB}}}"
 _SNAPSHOT: Final = f"job:outrider_job_snapshot_step:max{{{_JOB}}}"
 _RANKS: Final = f"sum(job:outrider_job_ranks:sum{{{_JOB}}})"
@@ -201,7 +202,7 @@ def board() -> Board:
     dashboard.charts(12, 6, *_FINDINGS)
     dashboard.charts(12, 6, *_STALLS)
     dashboard.add(
-        open_incidents("Incidents of this job", ',job=~"$job"', "outrider_job_incident_open"), 24, 6
+        open_incidents("Incidents of this job", ',job="$job"', "outrider_job_incident_open"), 24, 6
     )
     dashboard.row("Where the time goes")
     dashboard.charts(8, 8, *_TIME)

@@ -17,7 +17,7 @@ from dashboards.grafana.panels import (
     state_timeline,
 )
 
-_NODE: Final = f'{SITE},node=~"$node"'
+_NODE: Final = f'{SITE},node="$node"'
 _STEP: Final = "$__rate_interval"
 
 
@@ -222,7 +222,7 @@ def board() -> Board:
     )
     dashboard.row("Now")
     dashboard.numbers(3, *_NUMBERS)
-    dashboard.add(open_incidents("Open incidents", ',node=~"$node"'), 24, 6)
+    dashboard.add(open_incidents("Open incidents", ',node="$node"'), 24, 6)
     dashboard.row("GPU errors")
     dashboard.charts(8, 8, *_ERRORS)
     dashboard.row("Clocks, temperature, power")
