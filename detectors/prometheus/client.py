@@ -90,9 +90,9 @@ class Store:
         parameters |= {"match[]": match} if match else {}
         return await self._ask(f"label/{label}/values", parameters, Answer[list[str]]) or []
 
-    async def label_names(self, start: float, end: float) -> list[str]:
-        """Return the names of all labels."""
-        parameters = {"start": f"{start:.3f}", "end": f"{end:.3f}"}
+    async def label_names(self, match: str, start: float, end: float) -> list[str]:
+        """Return the names of the labels of the series that a selector matches."""
+        parameters = {"match[]": match, "start": f"{start:.3f}", "end": f"{end:.3f}"}
         return await self._ask("labels", parameters, Answer[list[str]]) or []
 
     async def query(self, expression: str, t: float) -> list[Series]:

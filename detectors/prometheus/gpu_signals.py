@@ -56,6 +56,11 @@ class Gpu:
         """Return the first track of a measure."""
         return next((one for one in self.tracks if one.channel.measure == measure), None)
 
+    def has_new_labels_at(self, t: float) -> bool:
+        """Return whether series other than those of Xids begin in the scrape at `t`."""
+        starts = (x for one in self.tracks if one.channel.form is not Form.XID for x in one.starts)
+        return any(abs(start - t) <= SAME_SCRAPE_SECONDS / 2 for start in starts)
+
     def gauge_times(self) -> list[list[float]]:
         """Return the times of the samples in this piece, for each gauge that shows the GPU."""
         gauges = (track for track in self.tracks if track.channel.measure in PRESENCE)
@@ -192,6 +197,9 @@ class GpuSignals:
             before = track.value
             if before is None and _is_after(gpu.first_scrapes, t):
                 before = 0.0
+            # Only partial answers so far: under other labels its series may have been left out.
+            if last is None and not gpu.first_complete_scrapes and gpu.has_new_labels_at(t):
+                before = None
             is_back = track.is_back(t, value, last_before(boots, t))
             if before is None and value and is_gauge:
                 self.old_xids.append((gpu.labels, int(value)))

@@ -332,7 +332,8 @@ class _Resolution:
         if len(near) != 1 or is_own or (is_stable and (has_successors or not is_of_gpus)):
             return self._take(source, best)
         node = self._take(source, best._replace(name=near.pop()))
-        if source.nodename and self._spelled(source.nodename) != node:
+        is_other = source.nodename and self._spelled(source.nodename) != node
+        if is_other and not self._is_shared("nodename", source.nodename):
             self.doubts["its nodename is another, and the address decided"].add(node)
         return node
 

@@ -7,11 +7,13 @@ overlap or lie weeks apart: what each series last showed is kept, so nothing is 
 import math
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
+from itertools import pairwise
 from typing import Final
 
 from detectors.core.rules.network.port_links import BOOT_SECONDS as LINKS_UP_SECONDS
 from detectors.prometheus.answers import Point, Series
 from detectors.prometheus.channels import KIND_OF, OF_GPUS, Channel, Form, channel_of
+from detectors.prometheus.exporter_gaps import HOLE_SECONDS
 from detectors.prometheus.gpu_signals import SOURCE, Gpu, GpuSignals
 from detectors.prometheus.labels import normalized
 from detectors.prometheus.measures import (
@@ -40,10 +42,16 @@ _FULL: Final = {"operation": "space", "ok": False, "error": "ENOSPC"}
 
 @dataclass(slots=True)
 class _Port:
-    """What was last reported of a port. `fastest`: its highest rate so far, bytes a second."""
+    """What was last reported of a port.
+
+    Attributes:
+        resumed_t: its first sample after a time without any, in which the node may have booted.
+        fastest: its highest rate so far, bytes a second.
+    """
 
     was_up: bool = False
     up_since: float | None = None
+    resumed_t: float = -math.inf
     fastest: float = 0.0
     reported: tuple[bool, float | None] | None = None
 
@@ -154,6 +162,7 @@ class NodeSignals:
             track = self._tracks[channel]
             # A range query repeats a series that has ended for five minutes: its successor counts.
             lists.sort(key=lambda points: points[0][0])
+            track.starts = [points[0][0] for points in lists]
             merged = {t: value for points in lists for t, value in points if t > track.read_t}
             track.points = sorted(merged.items())
             track.read_t = max(merged, default=track.read_t)
@@ -276,9 +285,13 @@ class NodeSignals:
         ups = [_is_up(state.channel.measure, value) for _, value in state.points]
         for at, (t, value) in enumerate(state.points):
             up = ups[at]
+            before_t = state.points[at - 1][0] if at else state.earlier[0]
+            if HOLE_SECONDS < t - before_t < math.inf and not _is_slow_scrape(state, t - before_t):
+                port.resumed_t = t
             if up is None or value is None:
                 continue
-            if not up and (not port.was_up or t - last_before(self._boots, t) < LINKS_UP_SECONDS):
+            start_t = max(port.resumed_t, last_before(self._boots, t))
+            if not up and (not port.was_up or t - start_t < LINKS_UP_SECONDS):
                 continue
             port.was_up = True
             port.up_since = (t if port.up_since is None else port.up_since) if up else None
@@ -286,7 +299,8 @@ class NodeSignals:
             # A port that is down shows a low rate.
             is_of_this_link = port.up_since is not None and rate_t >= port.up_since
             rate = (max(rate or 0.0, 0.0) if is_of_this_link else 0.0) if up else None
-            if (up, rate) == port.reported:
+            is_still_up = rate == 0 and port.reported is not None and port.reported[0]
+            if (up, rate) == port.reported or is_still_up:
                 continue
             port.reported = (up, rate)
             text = state.quote(value, state.value)
@@ -311,11 +325,14 @@ class NodeSignals:
             if value is None:
                 continue
             if track.value is not None and value - track.value > BOOT_SECONDS:
-                self._boots = [*self._boots[-BOOTS_MAX:], t]
+                # The other series of this scrape may have an earlier time.
+                seen_t = min(t, max(value, t - BOOT_SECONDS, track.t + 1))
+                self._boots = [*self._boots[-BOOTS_MAX:], seen_t]
                 data = {"event": "boot", "boot": f"{value:.0f}"}
                 signal = self._signal(t, "kernel", data, "the boot time moved")
                 yield Reading(signal, track.quote(value, track.value))
             track.value = value
+            track.t = t
 
     def _host_counter(self, track: Track) -> Iterator[Reading]:
         measure = track.channel.measure
@@ -395,6 +412,12 @@ def _device_of(reading: Reading) -> tuple[str, ...]:
 def _is_drop(reading: Reading) -> bool:
     """Return whether a port's signal is about its link going down and up."""
     return reading.signal.kind == "link" or counter_name("downed", "") in reading.signal.data
+
+
+def _is_slow_scrape(track: Track, seconds: float) -> bool:
+    """Return whether a time between two samples is no longer than is usual in this piece."""
+    steps = (after[0] - before[0] for before, after in pairwise(track.points))
+    return seconds < 2 * min(steps, default=0.0)
 
 
 def _is_up(measure: str, value: float | None) -> bool | None:

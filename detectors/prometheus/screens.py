@@ -264,10 +264,10 @@ class _Queries:
         if measure == "disk_free_ratio":
             return screen(f"sum {by} (min_over_time({span}) < bool {FULL_SHARE})")
         if measure in ("disk_free", "inodes_free"):
-            for size in self._beside(metric, "disk_size" if measure == "disk_free" else "inodes"):
-                total = f"max_over_time({self._select(size)}[{seconds}s])"
-                return screen(f"sum {by} (min_over_time({span}) < bool {FULL_SHARE} * {total})")
-            return None
+            sizes = self._beside(metric, "disk_size" if measure == "disk_free" else "inodes")
+            total = " or ".join(f"max_over_time({self._select(x)}[{seconds}s])" for x in sizes)
+            full = f"sum {by} (min_over_time({span}) < bool {FULL_SHARE} * ({total}))"
+            return screen(full) if sizes else None
         is_gauge = form is Form.GPU_GAUGE and measure != "recovery_action"
         if is_gauge or measure in _CONTEXT or form in (Form.PORT_PROPERTY, Form.NAME):
             return None

@@ -6,8 +6,9 @@ from typing import Final
 
 from detectors.prometheus.channels import CONDITION, Form, channel_of, is_for_pages_only
 from detectors.prometheus.client import Store, StoreError
+from detectors.prometheus.exporter_gaps import KINDS_OF
 from detectors.prometheus.labels import UUID_LABELS, StoreLabels, label_value, matchers, quoted
-from detectors.prometheus.node_names import NodeNames
+from detectors.prometheus.node_names import UNAME, NodeNames
 from detectors.prometheus.screens import Metric, presence_metrics
 from outrider.parsers.dcgm import canonical_name
 
@@ -45,15 +46,10 @@ async def survey(store: Store, start: float, end: float) -> Survey:
     section = store.section
     site = matchers(section.labels.items())
     site += [f"{name}{operator}{quoted(value)}" for name, operator, value in section.matchers()]
-    names = await _metric_names(store, site, start, end)
-    try:
-        label_names = await store.label_names(start, end)
-    except StoreError as error:
-        if error.trouble in ("away", "busy"):
-            raise
-        label_names = []  # a proxy may not pass this request on; the usual spellings are tried
-    found = Survey(labels=StoreLabels.of(site, section.node_label, label_names))
-    for name in filter(str.isidentifier, names):
+    names = [name for name in await _metric_names(store, site, start, end) if name.isidentifier()]
+    label_names = await _label_names(store, StoreLabels(tuple(site)), names, (start, end))
+    found = Survey(labels=StoreLabels.of(site, section.node_label, sorted(label_names)))
+    for name in names:
         usual = canonical_name(name)
         variants: list[tuple[tuple[str, str], ...]] = [()]
         if label := _MEASURE_LABELS.get(usual):
@@ -76,6 +72,26 @@ async def _metric_names(store: Store, site: list[str], start: float, end: float)
             if error.trouble != "too_large":
                 raise
     return await store.label_values("__name__", "", start, end)
+
+
+async def _label_names(
+    store: Store, labels: StoreLabels, names: list[str], span: tuple[float, float]
+) -> set[str]:
+    """Return the labels of each exporter. Without a selector, VictoriaMetrics 1.79 omits some."""
+    channels = ((name, channel_of(canonical_name(name), {})) for name in names)
+    metrics = [Metric(name, (), channel) for name, channel in channels if channel]
+    asked = [one.name for exporter in KINDS_OF for one in presence_metrics(metrics, exporter)]
+    found: set[str] = set()
+    for name in dict.fromkeys(
+        [*asked, *(name for name in names if name.lower() in (UNAME, CONDITION))]
+    ):
+        try:
+            found.update(await store.label_names(labels.selector(name), *span))
+        except StoreError as error:
+            # A proxy may not pass this request on; the usual spellings are always tried.
+            if error.trouble in ("away", "busy"):
+                raise
+    return found
 
 
 async def _label_values(

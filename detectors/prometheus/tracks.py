@@ -59,6 +59,7 @@ class Track:
         text: its series, for evidence.
         is_recent: it counts the events of the last minutes only, so it never shows an old one.
         points: the new samples of the present piece.
+        starts: when each of its series begins in that piece.
         earlier: the last sample before them.
         read_t: time of the newest sample so far.
         value, t: the last value that was taken in, and its time.
@@ -69,6 +70,7 @@ class Track:
     text: str
     is_recent: bool = False
     points: list[Point] = field(default_factory=list)
+    starts: list[float] = field(default_factory=list)
     earlier: Point = (-math.inf, None)
     read_t: float = -math.inf
     value: float | None = None
@@ -87,6 +89,7 @@ class Track:
         """Drop the samples of the present piece."""
         self.earlier = self.points[-1] if self.points else self.earlier
         self.points = []
+        self.starts = []
 
     def quote(self, value: float, before: float | None = None) -> str:
         """Return a sample as evidence."""

@@ -179,6 +179,14 @@ def canonical_name(name: str) -> str:
     return _FIELD_PREFIX + _FORMER_NAMES[field] if field in _FORMER_NAMES else upper
 
 
+def field_names(field: str) -> list[str]:
+    """Return the metric names of a DCGM field, given by its earlier name without prefix."""
+    newer = [new for new, former in _FORMER_NAMES.items() if former == field]
+    if _NEW_NVLINK_NAME.fullmatch(total := field.replace("_COUNT_TOTAL", "_TOTAL")):
+        newer.append(total)
+    return [_FIELD_PREFIX + name for name in (field, *newer)]
+
+
 def gpu_measure(name: str, labels: dict[str, str]) -> tuple[str, str, float] | None:
     """Return (measure, part, factor) of a GPU series, or None.
 

@@ -11,9 +11,9 @@ from outrider.fleet import Node
 ALWAYS = (1.0, 2.0, 3.0, 4.0)
 
 
-def with_gpus(names: NodeNames, machine: str, probes=ALWAYS, **labels: str) -> dict[str, str]:
+def with_gpus(names: NodeNames, board: str, probes=ALWAYS, **labels: str) -> dict[str, str]:
     for index in range(4):
-        names.learn(labels | {"UUID": f"GPU-{machine}{index}"}, has_gpus=True, probes=probes)
+        names.learn(labels | {"UUID": f"GPU-{board}{index}"}, has_gpus=True, probes=probes)
     return labels
 
 

@@ -1,4 +1,4 @@
-"""Series of ordinary things open no incident, those of faults do, and a frozen exporter is blind."""
+"""Series of ordinary things open no incident, those of faults do, and frozen ones are blind."""
 
 import json
 from collections.abc import Callable
