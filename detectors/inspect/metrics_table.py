@@ -19,6 +19,7 @@ from detectors.inspect.context import Context, normal_pci
 from detectors.inspect.findings import EvidenceLine
 from detectors.inspect.machine_labels import NO_NAMES, Spellings, file_names, listed
 from detectors.inspect.sources import Source
+from detectors.prometheus.network_devices import PROPERTIES
 from outrider.errors import InputError
 from outrider.parsers import dcgm, ports
 from outrider.parsers.exposition import BadSampleError, ExpositionReader, Sample
@@ -243,7 +244,7 @@ class Table:
             by_number = measure == "field" and name != dcgm.HEALTH_STATUS
             device = self._gpu(dcgm.gpu_labels(labels), by_number=by_number)
             return device, (measure, part), factor
-        if port := ports.port_measure(name, labels):
+        if port := PROPERTIES.get(name) or ports.port_measure(name, labels):
             return self._port(labels), (port, ports.port_part(name, labels)), 1.0
         if pci := ports.pci_measure(name):
             node = self._node(labels)

@@ -47,6 +47,7 @@ _GPU_FORMS: Final = {
 _PORT_FORMS: Final = {
     **dict.fromkeys(PORT_COUNTERS, Form.PORT_COUNTER),
     **dict.fromkeys(("state", "up", "carrier", "rate_bytes"), Form.PORT_STATE),
+    **dict.fromkeys(PROPERTIES.values(), Form.PORT_PROPERTY),
 }
 _HOST_FORMS: Final = {
     **dict.fromkeys(("memory_corrected", "memory_uncorrected", "oom_kills"), Form.HOST_COUNTER),
@@ -77,6 +78,28 @@ class Channel(NamedTuple):
         return "gpus" if self.form in OF_GPUS else "" if self.form is Form.CONDITION else "host"
 
 
+def gpu_channel(
+    device: tuple[str, ...], measure: str, part: str, factor: float = 1.0
+) -> Channel | None:
+    """Return the channel of a GPU's measure; None if no rule reads it. `device`: exporter, GPU."""
+    form = _GPU_FORMS.get(measure)
+    return form and Channel(form, device, measure, part, factor)
+
+
+def port_channel(device: tuple[str, ...], measure: str, part: str) -> Channel | None:
+    """Return the channel of a port's measure. `device`: the card or interface, and the port."""
+    form = _PORT_FORMS.get(measure)
+    return form and Channel(form, device, measure, part)
+
+
+def host_channel(metric: str, measure: str, part: str) -> Channel | None:
+    """Return the channel of a measure of the machine. `part`: a mount or a memory controller."""
+    form = _HOST_FORMS.get(measure)
+    if form is Form.MOUNT:
+        return None if part.startswith("/boot") else Channel(form, (part,), measure)
+    return form and Channel(form, (metric,), measure, part)
+
+
 def channel_of(name: str, labels: dict[str, str]) -> Channel | None:
     """Return the channel of a series with `normalized` labels; None if no rule reads it."""
     if gpu := dcgm.gpu_measure(name, labels):
@@ -84,24 +107,15 @@ def channel_of(name: str, labels: dict[str, str]) -> Channel | None:
         names = dcgm.gpu_labels(labels)
         # An exporter and an agent may both report a GPU, each at its own times.
         device = (name.partition("_")[0], (names.uuid or names.pci or str(names.gpu)).lower())
-        form = _GPU_FORMS.get(measure)
-        if measure == "xid_last":
-            part = name  # the instances of a GPU with MIG repeat its code
-        return form and Channel(form, device, measure, part, factor)
+        # The instances of a GPU with MIG repeat its last Xid.
+        return gpu_channel(device, measure, name if measure == "xid_last" else part, factor)
     if name == "node_uname_info":
         return Channel(Form.NAME, (), "name")
     device = (labels.get("device") or labels.get("nic") or "?", labels.get("port") or "1")
-    if name in PROPERTIES:
-        return Channel(Form.PORT_PROPERTY, device, PROPERTIES[name])
-    if port := ports.port_measure(name, labels):
-        form = _PORT_FORMS.get(port)
-        return form and Channel(form, device, port, ports.port_part(name, labels))
+    if port := PROPERTIES.get(name) or ports.port_measure(name, labels):
+        return port_channel(device, port, ports.port_part(name, labels))
     if host := ports.host_measure(name, labels):
-        measure, part = host
-        form = _HOST_FORMS.get(measure)
-        if form is Form.MOUNT:
-            return None if part.startswith("/boot") else Channel(form, (part,), measure)
-        return form and Channel(form, (name,), measure, part)
+        return host_channel(name, *host)
     condition = labels.get("condition", "")
     is_failure = any(
         fnmatchcase(condition.lower(), pattern.lower()) for pattern in FAILURE_CONDITIONS

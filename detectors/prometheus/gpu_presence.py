@@ -22,6 +22,8 @@ class GpuCount(NamedTuple):
     present: int
     expected: int
     lost: list[GpuLabels]
+    #: The first scrape without them.
+    since: float | None = None
 
 
 class GpuPresence:
@@ -105,7 +107,7 @@ class GpuPresence:
         lost = [gpu for gpu in self._complete if self._seen_t[gpu] < since]
         # If more have ended than are absent, the others have new labels.
         is_known = len(lost) <= self._expected - present
-        return GpuCount(present, self._expected, lost if is_known else [])
+        return GpuCount(present, self._expected, lost if is_known else [], since)
 
 
 def _place(gpu: GpuLabels) -> object:

@@ -17,7 +17,6 @@ from detectors.prometheus.measures import (
 )
 from detectors.prometheus.screens import PRESENCE
 from detectors.prometheus.tracks import (
-    GAP_SECONDS,
     SAME_SCRAPE_SECONDS,
     Reading,
     Track,
@@ -217,9 +216,8 @@ class GpuSignals:
                 else:
                     is_new = value != last.value or last_before(boots, t) > last.t
                 data: SignalData = {} if is_new else {"may_be_old": True}
-                yield Reading(
-                    self._signal(gpu.labels, t, "xid", data, code), track.quote(value, before)
-                )
+                signal = self._signal(gpu.labels, t, "xid", data, code)
+                yield Reading(signal, track.quote(value, before), channel=track.channel)
 
     def _begins_with_event(self, gpu: Gpu, t: float, code: int) -> bool:
         """Return whether a series begins because of an Xid, and not because it is collected now."""
@@ -234,7 +232,7 @@ class GpuSignals:
                 text = track.quote(value, track.value)
                 track.value = value
                 signal = self._signal(gpu.labels, t, kind, {name: int(value)})
-                yield Reading(signal, text, track.channel, lasts=value > 0)
+                yield Reading(signal, text, track.channel, lasts=value > 0, channel=track.channel)
 
     def _counter(self, gpu: Gpu, track: Track, boots: list[float]) -> Iterator[Reading]:
         channel = track.channel
@@ -245,7 +243,8 @@ class GpuSignals:
             data: SignalData = {**more, **place, name: int(track.total)}
             if grown and pending and (waits := dict(pending.points).get(t)) is not None:
                 data["pending"] = waits  # a collector reads both at once
-            yield Reading(self._signal(gpu.labels, t, kind, data), text, channel, is_count=True)
+            signal = self._signal(gpu.labels, t, kind, data)
+            yield Reading(signal, text, channel, is_count=True, channel=channel)
 
     def _states(self, gpu: Gpu) -> Iterator[Reading]:
         gauges = [one for one in gpu.tracks if one.channel.form is Form.GPU_GAUGE]
@@ -255,7 +254,9 @@ class GpuSignals:
             for t, value in track.points:
                 if value is not None:
                     by_time.setdefault(t, {})[measure] = value * factor
-        quoted = [(name, one.text) for name in _QUOTED if (one := gpu.one(name))]
+        shown = list(filter(None, map(gpu.one, _QUOTED)))
+        quoted = [(track.channel.measure, track.text) for track in shown]
+        channel = next((track.channel for track in (*shown, *gauges)), None)
         thermal = gpu.one("thermal_ns")
         for t in sorted(by_time):
             new = by_time[t]
@@ -276,14 +277,15 @@ class GpuSignals:
                 held_t, held = gpu.gauges["thermal_ns"]
                 seconds = held_t - thermal.t
                 grown = 0.0 if thermal.value is None else (held - thermal.value) / 1e9
-                if 0 < seconds <= GAP_SECONDS and grown >= THROTTLED_SHARE * seconds:
+                if 0 < seconds <= thermal.gap_seconds and grown >= THROTTLED_SHARE * seconds:
                     reasons.append("thermal_violation")
                 thermal.value = held
                 thermal.t = held_t
             if not values.keys().isdisjoint(("throttle", "thermal_ns", *REASON_SERIES)):
                 data["throttle"] = reasons
             text = ", ".join(f"{text} {values[name]:g}" for name, text in quoted if name in values)
-            yield Reading(self._signal(gpu.labels, t, "gpu_state", data), text, (gpu, "state"))
+            signal = self._signal(gpu.labels, t, "gpu_state", data)
+            yield Reading(signal, text, (gpu, "state"), channel=channel)
 
     def _width(self, gpu: Gpu, gpus: list[Gpu]) -> Iterator[Reading]:
         """Yield the GPU's PCIe lanes, beside those that it could have or that its peers have."""
@@ -299,7 +301,9 @@ class GpuSignals:
                 track.value = value
                 data = {"width": int(value), "width_max": int(gpu.widest)}
                 signal = self._signal(gpu.labels, t, "pcie", data)
-                yield Reading(signal, text, track.channel, lasts=value < gpu.widest)
+                yield Reading(
+                    signal, text, track.channel, lasts=value < gpu.widest, channel=track.channel
+                )
 
     def _count(self, gpus: list[Gpu], is_partial: bool) -> Iterator[Reading]:
         """Yield the number of GPUs when it falls below what the node has, and when it is back.
@@ -313,7 +317,7 @@ class GpuSignals:
         for t in sorted(scrapes):
             if (count := self._presence.add(t, scrapes[t], is_partial=is_partial)) is None:
                 continue
-            present, expected, lost = count
+            present, expected, lost, since = count
             data: SignalData = {"expected": expected}
             if lost:
                 data["lost"] = [str(gpu.uuid) for gpu in lost]
@@ -323,7 +327,7 @@ class GpuSignals:
                     t=t, kind="gpu_count", value=present, node=self.node, data=data, source=SOURCE
                 )
             text = f"the exporter has series of {present} of {expected} GPUs"
-            yield Reading(signal, text, (self, "count"), lasts=present < expected)
+            yield Reading(signal, text, (self, "count"), lasts=present < expected, since=since)
 
 
 def _is_after(first_scrapes: tuple[float, ...], t: float) -> bool:

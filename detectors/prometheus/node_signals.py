@@ -1,5 +1,6 @@
 """The series of one node, piece after piece, as the signals that its agent would have sent.
 
+This is the one converter for pages of metrics, saved answers, a store's past and live watching.
 Nothing is judged here. A state is reported when it changes, a counter when it grows. Pieces may
 overlap or lie weeks apart: what each series last showed is kept, so nothing is reported twice.
 """
@@ -49,6 +50,7 @@ class _Port:
         fastest: its highest rate so far, bytes a second.
     """
 
+    is_cabled: bool = False
     was_up: bool = False
     up_since: float | None = None
     resumed_t: float = -math.inf
@@ -62,14 +64,18 @@ class NodeSignals:
 
     Attributes:
         site: what the site's fleet says of it; None: nothing.
+        is_excerpt: the samples are a few scrapes that a person has saved, however far apart.
         samples: number of samples that were taken in.
         scrapes: exporter -> the times of its samples in the last piece.
-        unknown_interfaces: those that are not judged, because nothing shows that they are ports.
+        virtual_interfaces: devices in the last piece that are no ports of their own.
+        unknown_interfaces: names of those for which nothing shows whether they are.
     """
 
     node: str
     site: Node | None = None
+    is_excerpt: bool = False
     samples: int = 0
+    virtual_interfaces: set[tuple[str, ...]] = field(default_factory=set)
     scrapes: dict[str, set[float]] = field(default_factory=dict)
     unknown_interfaces: set[str] = field(default_factory=set)
     _tracks: dict[Channel, Track] = field(default_factory=dict)
@@ -131,6 +137,18 @@ class NodeSignals:
             is_partial: the store may have left out series, so their absence proves nothing.
         """
         self._load(piece)
+        return self.convert(with_gauges=with_gauges, is_partial=is_partial)
+
+    def add(self, channel: Channel, labels: dict[str, str], points: list[Point]) -> None:
+        """Add the samples of a channel to the next piece, for `convert`."""
+        self._track(channel, labels).take([points])
+
+    def expect_port(self, device: tuple[str, ...], *, is_cabled: bool, rate_bytes: float) -> None:
+        """Note what other evidence shows of a port: that it has a cable, and its usual rate."""
+        self._ports[device] = _Port(is_cabled, fastest=rate_bytes)
+
+    def convert(self, *, with_gauges: bool = True, is_partial: bool = False) -> list[Reading]:
+        """Return the signals of the samples that were added. The arguments are those of `read`."""
         by_form: dict[Form, list[Track]] = {form: [] for form in Form}
         for track in self._tracks.values():
             by_form[track.channel.form].append(track)
@@ -154,23 +172,22 @@ class NodeSignals:
             labels = normalized(series.metric)
             channel = channel_of(labels["__name__"], labels)
             if channel is not None and (points := series.points()):
-                if channel not in self._tracks:
-                    self._add_track(channel, labels)
+                self._track(channel, labels)
                 parts.setdefault(channel, []).append(points)
         self.scrapes = {}
         for channel, lists in parts.items():
             track = self._tracks[channel]
-            # A range query repeats a series that has ended for five minutes: its successor counts.
-            lists.sort(key=lambda points: points[0][0])
-            track.starts = [points[0][0] for points in lists]
-            merged = {t: value for points in lists for t, value in points if t > track.read_t}
-            track.points = sorted(merged.items())
-            track.read_t = max(merged, default=track.read_t)
-            self.samples += len(merged)
-            self.scrapes.setdefault(channel.exporter, set()).update(merged)
+            track.take(lists)
+            self.samples += len(track.points)
+            self.scrapes.setdefault(channel.exporter, set()).update(t for t, _ in track.points)
 
-    def _add_track(self, channel: Channel, labels: dict[str, str]) -> None:
-        track = self._tracks[channel] = Track(channel, series_text(labels), _is_recent(labels))
+    def _track(self, channel: Channel, labels: dict[str, str]) -> Track:
+        """Return the track of a channel; a new one begins with a series that has these labels."""
+        if channel in self._tracks:
+            return self._tracks[channel]
+        gap_seconds = math.inf if self.is_excerpt else GAP_SECONDS
+        track = Track(channel, series_text(labels), _is_recent(labels), gap_seconds)
+        self._tracks[channel] = track
         if channel.form is Form.MOUNT and labels.get("fstype") in _IMAGE_TYPES:
             self._images.add(channel.device)
         if channel.form in OF_GPUS:
@@ -178,6 +195,7 @@ class NodeSignals:
             expected = self.site.gpus if self.site else 0
             gpus = self._exporters.setdefault(exporter, GpuSignals(self.node, expected)).gpus
             gpus.setdefault(name, Gpu(gpu_labels(labels))).tracks.append(track)
+        return track
 
     def _signal(
         self, t: float, kind: str, data: SignalData, text: str | None, mount: str | None = None
@@ -201,7 +219,7 @@ class NodeSignals:
         properties = _by_device(by_form[Form.PORT_PROPERTY])
         tracks = (*by_form[Form.PORT_STATE], *by_form[Form.PORT_COUNTER])
         interfaces = {one.channel.device for one in tracks if _is_of_interface(one)} - rdma
-        virtual = {
+        virtual = self.virtual_interfaces = {
             device
             for device in interfaces
             if not self._is_port(device, properties.get(device, {}), states.get(device, {}), rdma)
@@ -226,7 +244,7 @@ class NodeSignals:
             for t, grown, text in track.growth(self._boots):
                 drops += [(t, channel.device)] if grown and channel.measure == "downed" else []
                 signal = self._port_signal(channel.device, t, "port_counters", {name: track.total})
-                found.append(Reading(signal, text, channel, is_count=True))
+                found.append(Reading(signal, text, channel, is_count=True, channel=channel))
         self._learn_aliases(drops, rdma, interfaces)
         return [one for one in found if not (_device_of(one) in self._aliases and _is_drop(one))]
 
@@ -277,23 +295,27 @@ class NodeSignals:
         One that was never up has no cable, unless the fleet says that it has.
         """
         state = tracks.get("state") or tracks.get("up") or tracks.get("carrier")
+        if state is None and self.is_excerpt:
+            state = tracks.get("rate_bytes")  # it may be all that was saved
         if state is None:
             return
         is_cabled = self.site is not None and device[0] in self.site.nics and device[1] == "1"
-        port = self._ports.setdefault(device, _Port(was_up=is_cabled))
+        port = self._ports.setdefault(device, _Port(is_cabled))
         speed = tracks.get("rate_bytes")
-        ups = [_is_up(state.channel.measure, value) for _, value in state.points]
+        ups = [is_up(state.channel.measure, value) for _, value in state.points]
         for at, (t, value) in enumerate(state.points):
             up = ups[at]
             before_t = state.points[at - 1][0] if at else state.earlier[0]
-            if HOLE_SECONDS < t - before_t < math.inf and not _is_slow_scrape(state, t - before_t):
+            is_hole = HOLE_SECONDS < t - before_t < math.inf and not self.is_excerpt
+            if is_hole and not _is_slow_scrape(state, t - before_t):
                 port.resumed_t = t
             if up is None or value is None:
                 continue
             start_t = max(port.resumed_t, last_before(self._boots, t))
-            if not up and (not port.was_up or t - start_t < LINKS_UP_SECONDS):
+            is_expected = (port.was_up or port.is_cabled) and t - start_t >= LINKS_UP_SECONDS
+            if not up and not is_expected:
                 continue
-            port.was_up = True
+            port.was_up = port.was_up or up
             port.up_since = (t if port.up_since is None else port.up_since) if up else None
             rate_t, rate = speed.sample_at(t) if speed else (t, None)
             # A port that is down shows a low rate.
@@ -305,7 +327,7 @@ class NodeSignals:
             port.reported = (up, rate)
             text = state.quote(value, state.value)
             state.value = value
-            data: SignalData = {"state": "up" if up else "down"}
+            data: SignalData = {"state": "up" if up else "down", "was_up": port.was_up}
             is_slow = bool(rate and rate < port.fastest * RATE_SHARE)
             if rate and speed:
                 port.fastest = max(port.fastest, rate)
@@ -313,8 +335,9 @@ class NodeSignals:
                 data |= {"rate_gbps": rate * 8 / 1e9, "rate_max_gbps": usual * 8 / 1e9}
                 text = speed.quote(rate, usual) if is_slow else text
             signal = self._port_signal(device, t, "link", data)
-            yield Reading(signal, text, device, lasts=is_slow or not up)
-            if not up and ups[at + 1 : at + 2] == [True]:
+            shown = (speed if is_slow and speed else state).channel
+            yield Reading(signal, text, device, lasts=is_slow or not up, channel=shown)
+            if not up and ups[at + 1 : at + 2] == [True] and not self.is_excerpt:
                 # One sample does not show that it was down for a whole scrape interval.
                 yield Reading(self._port_signal(device, t, "link", {"state": "up"}), text, device)
 
@@ -330,7 +353,7 @@ class NodeSignals:
                 self._boots = [*self._boots[-BOOTS_MAX:], seen_t]
                 data = {"event": "boot", "boot": f"{value:.0f}"}
                 signal = self._signal(t, "kernel", data, "the boot time moved")
-                yield Reading(signal, track.quote(value, track.value))
+                yield Reading(signal, track.quote(value, track.value), channel=track.channel)
             track.value = value
             track.t = t
 
@@ -341,7 +364,8 @@ class NodeSignals:
         for t, grown, text in track.growth(self._boots):
             if grown:
                 data = {"event": event, "count": math.ceil(grown), "controller": track.channel.part}
-                yield Reading(self._signal(t, "kernel", data, f"{grown:.0f} {what}"), text)
+                signal = self._signal(t, "kernel", data, f"{grown:.0f} {what}")
+                yield Reading(signal, text, channel=track.channel)
 
     def _mount(self, tracks: dict[str, Track], *, is_partial: bool) -> Iterator[Reading]:
         """Yield when a file system becomes full, read-only or silent, and when that ends."""
@@ -372,7 +396,9 @@ class NodeSignals:
                     data = data if is_bad else data | {"ok": True, "error": None, "gone": None}
                     text = f"{mount} {words}" if is_bad else None
                     signal = self._signal(t, "storage", data, text, mount)
-                    yield Reading(signal, track.quote(value), channel, lasts=is_bad)
+                    yield Reading(
+                        signal, track.quote(value), channel, lasts=is_bad, channel=channel
+                    )
 
     def _conditions(self, tracks: list[Track]) -> Iterator[Reading]:
         """Yield all failure conditions of a Kubernetes node whenever one of them changes."""
@@ -420,8 +446,10 @@ def _is_slow_scrape(track: Track, seconds: float) -> bool:
     return seconds < 2 * min(steps, default=0.0)
 
 
-def _is_up(measure: str, value: float | None) -> bool | None:
+def is_up(measure: str, value: float | None) -> bool | None:
     """Return whether a state means up; None: it does not say, or the port is on its way up."""
+    if measure == "rate_bytes":
+        return True
     if value is None or measure != "state":
         return None if value is None else value > 0
     return True if value in PORT_ACTIVE else False if value == PORT_DOWN else None

@@ -36,6 +36,8 @@ class Reading(NamedTuple):
         level: signals with the same one replace each other; None: it is an event.
         lasts: it reports a bad state, which holds until the next signal of its level.
         is_count: it reports a running counter.
+        channel: where the sample is from; None: it is about several.
+        since: when the state began that it reports, if that was before its sample.
     """
 
     signal: Signal
@@ -43,6 +45,8 @@ class Reading(NamedTuple):
     level: object = None
     lasts: bool = False
     is_count: bool = False
+    channel: Channel | None = None
+    since: float | None = None
 
 
 def series_text(labels: dict[str, str]) -> str:
@@ -58,6 +62,7 @@ class Track:
     Attributes:
         text: its series, for evidence.
         is_recent: it counts the events of the last minutes only, so it never shows an old one.
+        gap_seconds: samples that lie further apart have a gap between them.
         points: the new samples of the present piece.
         starts: when each of its series begins in that piece.
         earlier: the last sample before them.
@@ -69,6 +74,7 @@ class Track:
     channel: Channel
     text: str
     is_recent: bool = False
+    gap_seconds: float = GAP_SECONDS
     points: list[Point] = field(default_factory=list)
     starts: list[float] = field(default_factory=list)
     earlier: Point = (-math.inf, None)
@@ -84,6 +90,15 @@ class Track:
         at = bisect_right(self.points, t, key=itemgetter(0))
         sample = self.points[at - 1] if at else self.earlier
         return sample if 0 <= t - sample[0] <= SAME_SCRAPE_SECONDS else (t, None)
+
+    def take(self, series: list[list[Point]]) -> None:
+        """Begin a piece with the samples of its series that are new. None of them is empty."""
+        # A range query repeats a series that has ended for five minutes: its successor counts.
+        series = sorted(series, key=lambda points: points[0][0])
+        merged = {t: value for points in series for t, value in points if t > self.read_t}
+        self.starts = [points[0][0] for points in series]
+        self.points = sorted(merged.items())
+        self.read_t = max(merged, default=self.read_t)
 
     def end_piece(self) -> None:
         """Drop the samples of the present piece."""
@@ -101,8 +116,9 @@ class Track:
         if self.value is not None and value < self.value:
             self._hidden = (self.value, self.t, t)
         hidden, seen_t, fall_t = self._hidden
-        # Time without samples does not count: the value may have been back in it.
-        is_short = self.t - fall_t < DIP_SECONDS
+        # Time without samples does not count: the value may have been back in it. A count of
+        # recent events would not have lasted through it.
+        is_short = t - seen_t <= DIP_SECONDS if self.is_recent else self.t - fall_t < DIP_SECONDS
         self.value = value
         self.t = t
         return value == hidden and is_short and not seen_t < boot_t <= t
@@ -122,7 +138,7 @@ class Track:
                 self.t = t
                 continue
             # How a counter that always grows did so within a gap is not known.
-            is_unknown = measure in FLOORS and t - self.t > GAP_SECONDS
+            is_unknown = measure in FLOORS and t - self.t > self.gap_seconds
             boot_t = last_before(boots, t)
             # Links go down and are trained again in each boot, and their counters may outlast it.
             if self.channel.form is Form.PORT_COUNTER:
