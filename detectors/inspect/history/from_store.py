@@ -26,7 +26,7 @@ from detectors.prometheus.name_conflicts import name_conflict
 from detectors.prometheus.node_names import NodeNames
 from detectors.prometheus.node_signals import NodeSignals
 from detectors.prometheus.samples import SampleReader
-from detectors.prometheus.screens import GpuLimits, Metric, without_gauges
+from detectors.prometheus.screens import GpuLimits, Metric, presence_metrics, without_gauges
 from detectors.prometheus.survey import NO_KNOWN_SERIES, Survey, survey
 from outrider.catalogue.codes import CodeBook
 from outrider.cli.plurals import counted
@@ -188,9 +188,27 @@ class StoreHistory:
             result.gaps.append(
                 Gap(node, conflict[0], self._history.end, EXPORTED_KINDS, conflict[1])
             )
+        for hours in _rows(marks.gap_hours - marks.hours):
+            await self._find_holes(node, marks, hours, result)
         result.gaps += self._hours_without_series(node, marks)
         result.incidents = found.finish()
         return result
+
+    async def _find_holes(self, node: str, marks: Marks, hours: range, result: _NodeResult) -> None:
+        """Add the gaps in the scrapes of some hours in which nothing else has changed."""
+        metrics = [x for one in marks.seen for x in presence_metrics(self._survey.metrics, one)]
+        exporters = {metric.name.lower(): metric.channel.exporter for metric in metrics}
+        row = RawHours(self._span(self._minutes(hours)))
+        pieces = Pieces(self._store, SAMPLES_MINUTES_MAX, SAMPLES_MINUTES_MAX)
+        ask = partial(self._ask_minutes, node, metrics, marks)
+        async for minutes, answer in pieces.read(ask, self._minutes(hours)):
+            if isinstance(answer, str):
+                result.unread.append(unread_text(node, minutes, 60, answer))
+                return
+            for series in answer:
+                exporter = exporters.get(series.metric.get("__name__", "").lower(), "")
+                row.add([series], {exporter: {t for t, _ in series.values}})
+        result.gaps += row.gaps(node, marks, hours)
 
     async def _ask_minutes(
         self, node: str, metrics: list[Metric], marks: Marks, minutes: range

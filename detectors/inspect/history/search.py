@@ -42,6 +42,7 @@ class Marks:
 
     Attributes:
         hours: those to read; `gauge_hours`: those of them with unusual gauges of GPUs.
+        gap_hours: those in which only the times of the scrapes are needed.
         exporters: `gpus` and `host`, as far as it has series of them.
         seen: exporter -> a number whose bit i is set if it has series in the i-th searched hour.
         expected: hours to read, each with a metric that must have samples in it.
@@ -50,6 +51,7 @@ class Marks:
     targets: set[Target] = field(default_factory=set)
     hours: set[int] = field(default_factory=set)
     gauge_hours: set[int] = field(default_factory=set)
+    gap_hours: set[int] = field(default_factory=set)
     exporters: set[str] = field(default_factory=set)
     seen: dict[str, int] = field(default_factory=lambda: defaultdict(int))
     expected: set[tuple[int, str]] = field(default_factory=set)
@@ -59,6 +61,7 @@ class Marks:
         self.targets |= other.targets
         self.hours |= other.hours
         self.gauge_hours |= other.gauge_hours
+        self.gap_hours |= other.gap_hours
         self.exporters |= other.exporters
         self.expected |= other.expected
         for exporter, bits in other.seen.items():
@@ -244,14 +247,15 @@ class Search:
         for t, text in series.values:
             hour = math.ceil(t / HOUR)
             value = float(text)
-            if screen.is_marked(value, before, after_gap=hour > last_hour + 1):
+            is_marked = screen.is_marked(value, before, after_gap=hour > last_hour + 1)
+            if is_marked and screen.marks == "gap" and before is not None:
+                # A gap that lies evenly in two hours changes no number between them.
+                marks.gap_hours.update((hour, last_hour) if value > before else (hour,))
+            elif is_marked:
                 marks.hours.add(hour)
                 marks.expected.add((hour, screen.metric.name.lower()))
                 if screen.is_of_gauges:
                     marks.gauge_hours.add(hour)
-                # A gap that lies evenly in two hours changes no number between them.
-                if screen.marks == "gap" and before is not None and value > before:
-                    marks.hours.add(last_hour)
             if screen.counts_samples and hour in self._hours:
                 marks.seen[exporter] |= 1 << (hour - self._hours.start)
             last_hour = hour
