@@ -283,12 +283,14 @@ class Payload(msgspec.Struct, kw_only=True, gc=False):
         launch: submission of the job that the signal belongs to. Attempts count from 1 in each.
         boot: boot of the machine that the signal belongs to.
         observed_s: when it happened, on the clock of `t`, if it is reported late.
+        sampled_s: when a metrics store first sampled it, on that clock. No rule judges by it.
     """
 
     attempt: int | None = None
     launch: str | None = None
     boot: str | int | None = None
     observed_s: Number | None = None
+    sampled_s: Number | None = None
 
 
 class HeartbeatPayload(Payload):

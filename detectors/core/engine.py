@@ -141,6 +141,8 @@ class Engine:
         kind = signal.kind
         if kind not in OF_AN_ATTEMPT or self.cluster.job_of(signal, payload, now) is not None:
             self.suspicions.reporter = signal.node
+            if payload.sampled_s is not None:
+                self.suspicions.note_sample(signal.node, kind, payload.sampled_s, now)
             for handler in handlers:
                 handler(signal, payload, now)
             self.suspicions.reporter = None

@@ -1,7 +1,7 @@
 """What one witness suspects now, and the votes that it casts on it."""
 
 from collections.abc import Iterable
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from math import ceil, inf
 
 import msgspec
@@ -22,6 +22,8 @@ from outrider.signals import Subject
 
 #: Evidence kept for one suspicion; beyond it the pieces in the middle are dropped.
 EVIDENCE_MAX = 24
+#: A rule judges a store's sample within this time of its arrival, seconds.
+SAMPLE_SECONDS = 120.0
 #: Suspicions kept at once: a bound against floods, far above what a cluster has in a bad hour.
 SUSPICIONS_MAX = 20_000
 #: A vote is renewed after this part of its life, so that one lost write does not let it expire.
@@ -130,6 +132,21 @@ class SuspicionTable:
         self.abstaining = False
         self.reporter: str | None = None
         self._reserve = TableReserve(SUSPICIONS_MAX)
+        #: Node and kind of signal -> when a store sampled its newest state, and when that arrived.
+        self._sampled: dict[tuple[str | None, str], tuple[float, float]] = {}
+
+    def note_sample(self, node: str | None, kind: str, sampled_t: float, now: float) -> None:
+        """Note when a store sampled what has just arrived: the time to detect starts there."""
+        if self.thresholds.is_ongoing and node is not None:
+            self._sampled[node, kind] = sampled_t, now
+
+    def _samples_of(self, new: Suspicion, now: float) -> list[Evidence]:
+        """Return the sample behind the first evidence of a suspicion, if it is from a store."""
+        for piece in new.evidence[:1]:
+            sampled_t, arrived_t = self._sampled.get((new.subject.node, piece.kind), (inf, -inf))
+            if sampled_t < piece.t and now - arrived_t <= SAMPLE_SECONDS:
+                return [replace(piece, t=sampled_t, text="first sampled by Prometheus")]
+        return []
 
     def suspect(
         self,
@@ -194,6 +211,7 @@ class SuspicionTable:
         if not self._reserve.admits(reporter, key, len(self.by_key)):
             self.dropped += 1
             return None
+        newer.evidence[:0] = self._samples_of(newer, now)
         self.by_key[key] = newer
         self._list(key, newer)
         self.dirty[key] = None

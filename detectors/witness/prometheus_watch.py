@@ -320,7 +320,9 @@ class PrometheusWatch:
                 node.lasting[reading.level] = reading.signal
             else:
                 node.lasting.pop(reading.level, None)
-            self._observe(replace(reading.signal, t=now))
+            age = self._clock.wall() - (reading.since or reading.signal.t)
+            data = {**reading.signal.data, "sampled_s": round(now - max(age, 0.0), 3)}
+            self._observe(replace(reading.signal, t=now, data=data))
         node.is_unsettled = node.signals.is_unsettled
         # An exporter has no series for a GPU's Xids until it has seen one.
         node.measures = node.signals.measures | self._measures & {"xid_last", "xid_count"}

@@ -13,6 +13,7 @@ import msgspec
 import pytest
 from aiohttp import web
 
+from detectors.ledger.incident_record import detection_seconds, updated_record
 from detectors.replay.runner import Replay
 from detectors.witness.prometheus_watch import PrometheusWatch
 from detectors.witness.service import Witness
@@ -102,6 +103,23 @@ async def test_a_fault_is_one_incident(
     async with watching(store_url, fault.t - 100, fault.node, "gpu-0016", "gpu-0017") as site:
         await site.read(readings)
     assert site.confirmed() in [[(fault.node, one)] for one in fault.faults]
+
+
+@pytest.mark.parametrize(
+    "kind", ["Xid 79", "GPU gone without an Xid", "hot for 20 minutes", "port down"]
+)
+async def test_the_time_to_detect_starts_at_the_first_sample_of_the_fault(
+    past_site: Site, store_url: str, kind: str
+) -> None:
+    fault = next(one for one in past_site.planted if one.kind == kind)
+    first_sample_t = min(t for t in past_site.times if t >= fault.t)
+    async with watching(store_url, fault.t - 100, fault.node) as site:
+        await site.read(6)
+    changes = (one for one in site.decisions if isinstance(one, IncidentChange))
+    confirmed = next(one for one in changes if one.event == "confirmed")
+    seconds = detection_seconds(updated_record(confirmed, 0.0, None), 1.0)
+    assert seconds is not None
+    assert seconds["total"] == pytest.approx(confirmed.t - first_sample_t, abs=1)
 
 
 async def test_parts_of_the_fleet_that_are_gone_from_the_start_are_found(

@@ -118,6 +118,8 @@ class _Card:
     slow: int = 0
     #: The same for a high temperature with a clock below its own, from a source without reasons.
     overheated: int = 0
+    #: When a metrics store sampled the first of those readings; None: they are an agent's.
+    sampled_t: float | None = None
     #: The power supply holds it back, and not heat.
     braked: bool = False
     compared_t: float = float("-inf")
@@ -381,6 +383,8 @@ class GpuHealthRule(Rule):
             return
         gpu = card.gpu
         card.seen_t = now
+        if not (card.hot or card.slow or card.overheated):
+            card.sampled_t = payload.sampled_s
         card.power_limit = payload.power_limit_w or card.power_limit
         if payload.power_w is not None and payload.power_limit_w:
             card.power = payload.power_w / payload.power_limit_w
@@ -752,6 +756,8 @@ class GpuHealthRule(Rule):
         response: str,
     ) -> None:
         """Suspect a GPU, or the node once several of its GPUs show the same."""
+        if (sampled_t := self._cards[id(gpu)].sampled_t) is not None:
+            self.suspicions.note_sample(gpu.node, piece.kind, sampled_t, now)
         shared = self._nodes[gpu.node].shared.setdefault(fault, _Shared(gpu))
         shared.gpus[id(gpu)] = gpu
         if len(shared.gpus) < SHARED_GPUS and not shared.joint:
