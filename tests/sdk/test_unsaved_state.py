@@ -46,6 +46,20 @@ class Average:
         self.shadow = state["shadow"]
 
 
+class Wrapper:
+    """Has a state of its own, and refers to the attached model and to another."""
+
+    def __init__(self, model, inner):
+        self.model = model
+        self.inner = inner
+
+    def state_dict(self):
+        return self.inner.state_dict()
+
+    def load_state_dict(self, state):
+        self.inner.load_state_dict(state)
+
+
 def follow(tensors, model):
     for tensor, parameter in zip(tensors, model.parameters(), strict=True):
         tensor.data.lerp_(parameter.data, 0.5)
@@ -79,6 +93,10 @@ CHANGING = {
     "module": (copy.deepcopy, lambda ema, model: follow(ema.parameters(), model)),
     "Average": (Average, lambda ema, model: follow(ema.shadow, model)),
     "copy of the weights": (lambda model: Average(model).shadow, follow),
+    "the module `holder.value.inner`": (
+        lambda model: Wrapper(model, copy.deepcopy(model)),
+        lambda ema, model: follow(ema.inner.parameters(), model),
+    ),
     "optimizer": (lambda model: torch.optim.Adam([model.bias]), lambda second, _: second.step()),
 }
 

@@ -80,6 +80,7 @@ class _Search:
         import torch
 
         self._torch = torch
+        covered_objects = list(covered)
         extra = list(state.others["extra"].values())
         attached = [one for named in state.others.values() for one in named.values()]
         optimizers = [part for one in state.optimizers.values() for part in (one.outer, one.inner)]
@@ -87,7 +88,7 @@ class _Search:
         defaults = [torch.default_generator, getattr(random.getstate, "__self__", None)]
         if numpy_random := sys.modules.get("numpy.random"):
             defaults.append(numpy_random.mtrand._rand)
-        self._covered = set(map(id, [*covered, *attached, *optimizers, *own, *defaults]))
+        self._covered = set(map(id, [*covered_objects, *attached, *optimizers, *own, *defaults]))
         #: Addresses of tensors that are saved, or belong to an object that was found before.
         self._tensors: set[int] = set()
         self._shapes = []
@@ -98,9 +99,12 @@ class _Search:
             self._shapes.append(
                 collections.Counter(one.shape for one in parameters if one.requires_grad)
             )
-        for one in extra:
+        for one in (*extra, *covered_objects):
             kind: Kind = "module" if isinstance(one, torch.nn.Module) else "object"
             self.cover(ScriptObject("", kind, one))
+            for inner in _attributes(one).values():  # such as the module of an average
+                if issubclass(type(inner), torch.nn.Module):
+                    self.cover(ScriptObject("", "module", inner))
 
     def is_covered(self, value: object) -> bool:
         """Return whether an object's state is saved."""
@@ -150,8 +154,13 @@ class _Search:
             attributes |= attributes.pop("_modules", {})
         elif issubclass(kind, self._torch.utils.data.DataLoader):
             attributes = {"dataset": attributes.get("dataset")}  # its order is saved
-        elif _has_state_dict(value) or issubclass(kind, self._torch.utils.data.Sampler):
+        elif issubclass(kind, self._torch.utils.data.Sampler):
             return
+        elif _has_state_dict(value):  # it answers for its generators; its modules are others'
+            module = self._torch.nn.Module
+            attributes = {
+                key: one for key, one in attributes.items() if issubclass(type(one), module)
+            }
         yield from ((f".{key}", one) for key, one in attributes.items())
 
     def _copies_weights(self, container: Any) -> bool:
@@ -187,14 +196,12 @@ def _attributes(value: object) -> dict[str, Any]:
 
 
 def _leaves(value: Any, depth: int) -> Iterator[Any]:
-    """Yield the tensors and generators in nested lists and dicts, and those of modules in them."""
+    """Yield the tensors and generators in nested lists and dicts."""
     import torch
 
     kind = type(value)
     if issubclass(kind, torch.Tensor) or is_generator(value):
         yield value
-    elif issubclass(kind, torch.nn.Module):
-        yield from held_values(ScriptObject("", "module", value))
     elif depth and issubclass(kind, dict | list | tuple):
         for inner in list(dict.values(value) if issubclass(kind, dict) else value):
             if type(inner) not in _SCALARS:
