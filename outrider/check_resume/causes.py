@@ -3,6 +3,7 @@
 from collections.abc import Sequence
 
 from outrider.protocol.resume_trace import (
+    EPOCH,
     INPUTS,
     LEARNING_RATE,
     LOSS,
@@ -20,6 +21,11 @@ def likely_cause(parts: Sequence[str]) -> str:
     """
     unattached = [part for part in parts if part.startswith(UNATTACHED_PREFIX)]
     names = ", ".join(part.removeprefix(UNATTACHED_PREFIX) for part in unattached)
+    if EPOCH in parts:
+        return (
+            "the restored epoch has another number of batches left: the loader has no position, "
+            "or begins a new pass after it has loaded one"
+        )
     if unattached and INPUTS not in parts:
         return f"{names} is not attached, and starts over: pass it to `attach`"
     if INPUTS in parts:
@@ -41,8 +47,8 @@ def likely_cause(parts: Sequence[str]) -> str:
         )
     if others := [part for part in parts if part not in (LOSS, MODEL, OPTIMIZER)]:
         return (
-            f"{others[0]} is not restored, or is updated between two steps by code that does not "
-            "run again: move that update into the step"
+            f"the state in `{others[0]}` is not restored, or depends on code between two steps or "
+            "on a variable that is not saved"
         )
     if LOSS in parts:
         return (

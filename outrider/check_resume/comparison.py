@@ -6,6 +6,7 @@ from typing import Final, Literal, NamedTuple
 
 from outrider.check_resume.causes import likely_cause, nondeterminism_cause
 from outrider.protocol.resume_trace import (
+    EPOCH,
     INPUTS,
     LEARNING_RATE,
     LOSS,
@@ -259,7 +260,7 @@ def _detail(parts: Sequence[str], expected: Event, found: Event) -> str:
     return "; ".join(
         f"{part} {found.parts.get(part)} in place of {expected.parts[part]}"
         for part in parts
-        if part in (LOSS, LEARNING_RATE)
+        if part in (LOSS, LEARNING_RATE, EPOCH)
     )
 
 

@@ -19,6 +19,7 @@ RANDOM_PREFIX: Final = "random state of "
 #: Other parts.
 LOSS: Final = "loss"
 LEARNING_RATE: Final = "learning rate"
+EPOCH: Final = "epoch"
 MODEL: Final = "model"
 OPTIMIZER: Final = "optimizer state"
 UNATTACHED_PREFIX: Final = "unattached "

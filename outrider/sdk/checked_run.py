@@ -126,6 +126,8 @@ class CheckedRun(Run):
         parts = self._parts()
         parts[resume_trace.INPUTS] = self._inputs
         parts[resume_trace.LEARNING_RATE] = ", ".join(map(repr, dict.fromkeys(rates)))
+        if self.loop.counted_epoch is not None:
+            parts[resume_trace.EPOCH] = str(self.loop.counted_epoch)
         if self._loss is not None:
             parts[resume_trace.LOSS] = repr(self._loss)
         can_be_saved = self._progress.boundary.step == step
