@@ -2,7 +2,7 @@
 
 import contextlib
 import inspect
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from fractions import Fraction
 from typing import Any
 
@@ -15,7 +15,7 @@ from outrider.sdk.state import loader_hooks, loader_positions
 from outrider.sdk.state.frozen import freeze_plain, thaw
 from outrider.sdk.state.passes import OrderOnly
 from outrider.sdk.state.plain_values import FRAMEWORK_PREFIX, FrameworkExtra
-from outrider.sdk.state.randomness import LoaderState
+from outrider.sdk.state.randomness import LoaderState, RandomGenerators
 from outrider.sdk.state.sample_order import own_generators
 from outrider.sdk.state.stamp import tensors_in
 from outrider.sdk.state.twisters import TorchState
@@ -53,12 +53,18 @@ def attach(accelerator: Any, *, data: Any = None, steps_done: int = 0, **options
     )
     run.loop.framework = True
     run.unsaved.covered += of_hooks.values()
+    prefetch = None
     if loader_hooks.can_observe(inner := getattr(data, "base_dataloader", None)):
-        run.loop.observe(OrderOnly(inner, run.loop.generators))
+        prefetch = _Prefetch(inner, run.loop.generators)
+        run.loop.observe(prefetch)
     others = _OtherLoaders(accelerator._dataloaders, data)
     if has_position:
         run.loop.generators.of_loaders += others.states()
+    if prefetch is not None:
+        run.loop.generators.of_loaders.append(prefetch)
     run.resume(steps_done)
+    if prefetch is not None and run.restored_from:
+        prefetch.repeat_next()
     if has_position and run.restored_from and (condition := others.condition()):
         run.loop.doubt(condition)
     each_step = accelerator._schedulers if accelerator.step_scheduler_with_optimizer else []
@@ -161,6 +167,53 @@ class _Loader:
 
     def _note_epoch(self, _: None) -> None:
         self._epoch = self._loader.iteration
+
+
+class _Prefetch(OrderOnly):
+    """Keeps the random numbers of the batch that Accelerate has fetched ahead of the step.
+
+    A resumed job fetches that batch again, and the data set's augmentations must draw the same.
+    This state is recorded and set together with the generators.
+    """
+
+    def __init__(self, loader: Any, generators: RandomGenerators) -> None:
+        super().__init__(loader, generators)
+        #: The generators that the last fetch has drawn from, as they were before it.
+        self._drawn = b""
+        self._repeated = b""
+
+    def frozen(self) -> bytes:
+        """Return the state."""
+        return self._drawn
+
+    def load(self, frozen: bytes) -> None:
+        """Set what `frozen` has returned."""
+        self._drawn = frozen
+
+    def repeat_next(self) -> None:
+        """Let the next fetch draw as the saved one did, if the saved pass continues."""
+        if self.loader.next_iter_state is not None:
+            self._repeated = self._drawn
+
+    def fetch(self, iterator: Any, plain: Callable[[Any], Any]) -> Any:
+        """Fetch a batch."""
+        generators = self.generators
+        if self.loader.num_workers or generators.reseeds:
+            return super().fetch(iterator, plain)
+        before = generators.capture()
+        if self._repeated:
+            saved = thaw(self._repeated)
+            self._repeated = b""
+            generators.apply(saved)
+            batch = super().fetch(iterator, plain)
+            generators.apply({kind: before[kind] for kind in saved.keys() & before.keys()})
+            return batch
+        batch = super().fetch(iterator, plain)
+        after = generators.capture()
+        drawn = {kind: state for kind, state in before.items() if after[kind] != state}
+        drawn = {kind: state for kind, state in drawn.items() if "loader" not in kind}
+        self._drawn = freeze_plain(drawn) if drawn else b""
+        return batch
 
 
 class _OtherLoaders:

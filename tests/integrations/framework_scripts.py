@@ -344,13 +344,14 @@ def train_with_average_in_hook(network, folder, attached, _):
         dataloader_config=DataLoaderConfiguration(use_stateful_dataloader=True)
     )
     average = MovingAverage(network)
+    augmented = torch.utils.data.DataLoader(
+        network.data, 2, collate_fn=lambda rows: torch.stack(rows) + torch.rand(1)
+    )
     accelerator.register_save_state_pre_hook(
         lambda models, weights, path: torch.save(average.state_dict(), f"{path}/average.pt")
     )
     model, optimizer, loader = accelerator.prepare(
-        network,
-        torch.optim.Adam(network.parameters()),
-        torch.utils.data.DataLoader(network.data, 2),
+        network, torch.optim.Adam(network.parameters()), augmented
     )
     if attached:
         with_accelerate.attach(accelerator, data=loader)
@@ -361,6 +362,26 @@ def train_with_average_in_hook(network, folder, attached, _):
             optimizer.step()
             average.step(model)
     network.record_result([value.tolist() for value in average.values])
+
+
+class Carrying(transformers.Trainer):
+    """Trains on each batch twice, if `reuses`."""
+
+    reuses = False
+
+    def _prepare_inputs(self, inputs):
+        if not (self.reuses and self.state.global_step % 2):
+            self.buffered = [inputs]
+        return self.buffered[0]
+
+
+def train_with_subclass(network, folder, _, reuses):
+    arguments = transformers.TrainingArguments(
+        output_dir=str(folder), per_device_train_batch_size=2, max_steps=6, disable_tqdm=True
+    )
+    trainer = Carrying(network, arguments, train_dataset=[{"labels": row} for row in network.data])
+    trainer.reuses = reuses
+    trainer.train(with_transformers.attach(trainer))
 
 
 def train_on_a_stream(network, folder, attached, _):

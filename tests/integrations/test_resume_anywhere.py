@@ -48,7 +48,7 @@ def network():
     return layers, torch.rand(10, 2)
 
 
-def with_transformers(folder, between_steps, batch=2, **options):
+def with_transformers(folder, between_steps, batch=2, callbacks=(), **options):
     import torch
     import transformers
 
@@ -85,7 +85,7 @@ def with_transformers(folder, between_steps, batch=2, **options):
         arguments,
         train_dataset=rows,
         eval_dataset=rows,
-        callbacks=[stopping],
+        callbacks=[stopping, *callbacks],
     )
     checkpoint = attach(trainer, save_every_steps=1, **options)
     trainer.add_callback(Between())
@@ -118,6 +118,37 @@ def test_a_rollback_retires_the_trainers_own_checkpoints(start, tmp_path):
     assert start(with_transformers, "job", 5)[1] == [4, 5]
     assert (tmp_path / "job/retired/1/checkpoint-9").is_dir()
     assert start(with_transformers, "job") == (expected, steps[5:])
+
+
+def test_trackers_get_the_same_run_in_every_start(start, tmp_path, monkeypatch):
+    import os
+
+    import transformers
+
+    class Board(transformers.TrainerCallback):
+        """Has the two attributes of the Trainer's callback for TensorBoard."""
+
+        tb_writer = logging_dir = None
+
+        def on_train_begin(self, *_, **__):
+            names.add(Path(self.logging_dir).name)
+
+    (tmp_path / "wandb.py").touch()
+    monkeypatch.syspath_prepend(tmp_path)
+    monkeypatch.setattr(os, "environ", dict(os.environ))
+    names = set()
+
+    def tracked(folder, between_steps):
+        def note(done):
+            names.add(os.environ["WANDB_RUN_ID"])
+            between_steps(done)
+
+        return with_transformers(folder, note, callbacks=[Board()])
+
+    start(tracked, "job", 3)
+    del os.environ["WANDB_RUN_ID"]  # as in a new process
+    start(tracked, "job")
+    assert len(names) == 1 and "WANDB_RUN_ID" not in os.environ
 
 
 def test_transformers_refuses_another_global_batch(start):

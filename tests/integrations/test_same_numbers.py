@@ -107,7 +107,7 @@ def test_a_lightning_callback_that_is_not_restored_is_named(scripts, tmp_path, m
     ("train", "faults"),
     [
         ("train_with_checkpoint_hooks", [("in a step", 6), ("between epochs", 8)]),
-        ("train_with_average_in_hook", [("in a step", 6)]),
+        ("train_with_average_in_hook", [("in a step", 5), ("in a step", 7)]),
         ("train_on_a_stream", [("in a step", 4), ("in a step", 6)]),
     ],
 )
@@ -118,6 +118,12 @@ def test_state_that_the_frameworks_own_checkpoint_has_is_kept(scripts, tmp_path,
         found, lines = scripts.run_job(tmp_path / str(number), train, None, fault=fault)
         assert found == expected, (fault, lines)
         assert not any("not attached" in line or "is not exact" in line for line in lines), lines
+
+
+@pytest.mark.parametrize("reuses", [False, True])
+def test_batches_that_a_trainer_carries_across_steps_are_named(scripts, tmp_path, reuses):
+    _, lines = scripts.run_job(tmp_path, scripts.train_with_subclass, reuses)
+    assert any("Carrying uses the tensors in `buffered`" in line for line in lines) == reuses
 
 
 def test_lightning_goes_on_when_the_end_of_an_epoch_misses_its_batches(scripts, tmp_path):
