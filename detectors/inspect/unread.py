@@ -13,12 +13,12 @@ from detectors.inspect.findings import (
     finding,
 )
 from outrider.catalogue import RESPONSES
+from outrider.parsers.tracebacks import HEADER
 from outrider.parsers.train_log import parse_line
 from outrider.shell_commands import outrider_command
 from outrider.signals import Subject
 
 _OF_NCCL: Final = "NCCL WARN "
-_TRACEBACK: Final = "Traceback (most recent call last)"
 _QUOTED_CHARS_MAX: Final = 200
 _XID: Final = re.compile(r"\b(S?Xid)\b[^\n]{0,40}?\): ?(\d{1,5})\b")
 
@@ -58,7 +58,7 @@ class Unread:
 
 def last_cut_traceback(unread: Sequence[EvidenceLine]) -> EvidenceLine | None:
     """Return the last of some unread lines that begins a traceback."""
-    return next((line for line in reversed(unread) if _TRACEBACK in line.text), None)
+    return next((line for line in reversed(unread) if HEADER in line.text), None)
 
 
 def unread_finding(unread: Sequence[Unread], found: Sequence[Finding]) -> Finding | None:
@@ -86,7 +86,7 @@ def unread_finding(unread: Sequence[Unread], found: Sequence[Finding]) -> Findin
         next_steps=_next_steps(lines, of_machine=any(part.count for part in machine)),
         data=FindingData(unread_lines=count),
     )
-    records = [parse_line(line.text) for line in lines if _TRACEBACK not in line.text]
+    records = [parse_line(line.text) for line in lines if HEADER not in line.text]
     kinds = {record and record.what for record in records}
     if _OF_NCCL not in lines[0].text or not kinds <= {"nccl_warn", "harmless"}:
         before = next(filter(None, (one.before_traceback for one in unread)), None)
@@ -132,7 +132,7 @@ def _next_steps(lines: list[EvidenceLine], *, of_machine: bool) -> tuple[str, ..
         for kind, code in list(codes)[:2]
     )
     others = [line for line in lines if _OF_NCCL not in line.text]
-    is_cut = bool(others) and all(_TRACEBACK in line.text for line in others)
+    is_cut = bool(others) and all(HEADER in line.text for line in others)
     return (
         "No exception was found below this traceback: get the whole log if this one is cut off."
         if is_cut

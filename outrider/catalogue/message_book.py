@@ -97,6 +97,8 @@ class Message(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=T
             is `exception.KIND`. Such an entry needs no literals. `last_words` is a line that no
             parser knows, and after which the job ends without another reason.
         above: texts of which one must be in the line or shortly above it, as in a traceback.
+        even_if_ignored: texts with which it counts at the end of a job without any step, although
+            Python has ignored the exception, as it does in a destructor.
         before_steps: it names the cause only in a job that has made no step. Later the same words
             report a broken path, and the complaints of all ranks decide.
         is_general: it says little, so the line is quoted, and a more specific one nearby wins.
@@ -113,6 +115,7 @@ class Message(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=T
     pattern: str = ""
     forms: tuple[str, ...] = ()
     above: tuple[str, ...] = ()
+    even_if_ignored: tuple[str, ...] = ()
     role: MessageRole = "cause"
     before_steps: bool = False
     is_general: bool = False

@@ -1,6 +1,7 @@
 """Read reasons that are known only by their place: after `Last error:`, or ending a traceback."""
 
 import re
+from collections.abc import Sequence
 from itertools import pairwise
 from typing import Final
 
@@ -9,6 +10,7 @@ import msgspec
 from outrider.catalogue.message_book import MessageBook
 from outrider.parsers.prefixes import origin, visible_text
 from outrider.parsers.survived_errors import without_survived
+from outrider.parsers.tracebacks import HEADER, LINES_MAX, Traceback, parse_tracebacks
 from outrider.parsers.train_log import parse_line
 from outrider.parsers.train_log_errors import as_printed
 from outrider.parsers.train_log_rule import LINE_CHARS_MAX, Record, make_record
@@ -19,20 +21,8 @@ Records = list[tuple[int, Record]]
 #: What PyTorch and XLA print before NCCL's last warning.
 _HEADINGS: Final = ("Last error:", "Last NCCL warning(error) log entry (may be unrelated)")
 _REASON_CHARS_MAX: Final = 200
-_TRACEBACK: Final = "Traceback (most recent call last):"
-#: Python prints at most 1,000 frames, but shortens recursions; real tracebacks have under 100.
-_TRACEBACK_LINES_MAX: Final = 400
-#: A class with its module or in camel case: another process may print `Note: ..` in between.
-_EXCEPTION: Final = re.compile(
-    r"(?P<type>(?:[A-Za-z_]\w{0,60}\.){1,6}\w{1,60}|(?:[A-Z][a-z]{1,20}){2,6})"
-    r"(?:: (?P<message>.{0,500}).*)?"
-)
-#: Any other name counts if it is `Exception`, or if the statement above it raises it.
-_ANY_NAME: Final = re.compile(r"(?P<type>[A-Za-z_]\w{0,60})(?:: (?P<message>.{0,500}).*)?")
 #: Types that the parsers have read or passed over on purpose, and those that are no failure.
 _OTHER_TYPES: Final = ("Error", "Exception", "Interrupt", "Warning", "Exit")
-#: Lines below an exception in which Python says that another one follows.
-_CHAIN_LINES: Final = 3
 #: Lines between an exception and the first words of its message.
 _MESSAGE_LINES_MAX: Final = 6
 #: Further lines of a message that a terminal has wrapped, and exceptions of a block to read on.
@@ -50,20 +40,28 @@ _RANK_TAGS: Final = re.compile(r"^(?:\[\w{1,20}\]:? ?|\(\w{1,60} pid=[^)]{1,60}\
 
 
 def with_own_reasons(
-    block: bytes, outline: bytes, records: Records, year: int, book: MessageBook
+    block: bytes,
+    outline: bytes,
+    records: Records,
+    year: int,
+    book: MessageBook,
+    tracebacks: Sequence[Traceback] | None = None,
 ) -> Records:
     """Add to the records of a block what is known only by its place.
 
     Args:
         outline: the different lines of the block, without their digits.
+        tracebacks: those of the block, if the caller has parsed them already.
     """
+    if tracebacks is None:
+        tracebacks = parse_tracebacks(block, outline)
     if any(heading.encode() in outline for heading in _HEADINGS):
         records = _with_reasons(block, records, year, book)
-    if _TRACEBACK.encode() in outline:
-        records = _with_last_exceptions(block, records, year, book)
+    if tracebacks:
+        records = _with_last_exceptions(block, records, tracebacks, year, book)
     if any(one in outline for one in (b"Error:", b"Exception:", _DEBUGGER_HEADING.encode())):
         records = _with_whole_messages(block, records, year, book)
-    return without_survived(block, records)
+    return without_survived(block, records, tracebacks)
 
 
 def _with_whole_messages(block: bytes, records: Records, year: int, book: MessageBook) -> Records:
@@ -100,7 +98,7 @@ def _read_on(
     at = offset
     text = record.text.rstrip()
     if text.endswith(_GRAPH_HEADING):
-        return _with_reason_of_graph(record, lines[at : at + _TRACEBACK_LINES_MAX], year, book)
+        return _with_reason_of_graph(record, lines[at : at + LINES_MAX], year, book)
     for _ in range(_MESSAGE_LINES_MAX if text.endswith(_HEADING_ENDS) else _WRAPPED_LINES_MAX):
         at, said = _next_words(lines, at, record.rank)
         if not said or at in known or _NO_MESSAGE.search(said):
@@ -118,7 +116,7 @@ def _read_on(
 def _with_reason_of_graph(record: Record, lines: list[str], year: int, book: MessageBook) -> Record:
     """Return TensorFlow's exception with its reason, which stands between a stack and a node."""
     for above, line in pairwise(lines):
-        if _TRACEBACK in line:
+        if HEADER in line:
             break
         if _GRAPH_NODE.search(line):
             reason = above[:LINE_CHARS_MAX].strip()
@@ -149,7 +147,7 @@ def _next_words(lines: list[str], offset: int, rank: int | None) -> tuple[int, s
         if origin(line).rank not in (None, rank):
             continue
         said = _RANK_TAGS.sub("", line).strip()
-        if _TRACEBACK in said or "above exception" in said:
+        if HEADER in said or "above exception" in said:
             break
         if any(map(str.isalpha, said)):
             return at, said
@@ -197,39 +195,25 @@ def _as_warning(
     )
 
 
-def _with_last_exceptions(block: bytes, records: Records, year: int, book: MessageBook) -> Records:
+def _with_last_exceptions(
+    block: bytes, records: Records, tracebacks: Sequence[Traceback], year: int, book: MessageBook
+) -> Records:
     """Add a record for each exception that ends a traceback and is not named like one."""
     known = {offset for offset, _ in records}
-    lines = block.decode("utf-8", "replace").split("\n")
+    lines = block.split(b"\n")
     added = []
-    for offset, line in enumerate(lines):
-        if _TRACEBACK not in line or (end := _traceback_end(lines, offset)) is None:
+    for raised in (
+        raised for found in tracebacks if found.has_header for raised in found.exceptions
+    ):
+        is_other = raised.type.endswith(_OTHER_TYPES) and raised.type != "Exception"
+        if not raised.type or raised.is_passed_on or is_other:
             continue
-        at, groups = end
-        is_chained = any("above exception" in one for one in lines[at : at + _CHAIN_LINES])
-        is_other = groups["type"].endswith(_OTHER_TYPES) and groups["type"] != "Exception"
-        if at in known or is_chained or is_other:
+        if (offset := raised.lines[-1]) < 0 or offset in known:
             continue
-        known.add(at)
-        text = visible_text(lines[at][:LINE_CHARS_MAX])
-        found = book.find("job", text, "exception.code")
-        if found is not None and found.message.role == "cause":
-            record = make_record("exception", text, groups | {"kind": "code"}, year)
-            added.append((at, msgspec.structs.replace(record, entry=found.message)))
-    return sorted(records + added, key=lambda one: one[0]) if added else records
-
-
-def _traceback_end(lines: list[str], first: int) -> tuple[int, dict[str, str]] | None:
-    """Return the line of a traceback's exception, with its type and message."""
-    prefix = lines[first].partition(_TRACEBACK)[0]
-    for at in range(first + 1, min(first + _TRACEBACK_LINES_MAX, len(lines))):
-        if not lines[at].startswith(prefix):
-            continue  # of another rank
-        said = lines[at][len(prefix) : LINE_CHARS_MAX].rstrip()
-        if not said.startswith(" "):
-            match = _EXCEPTION.fullmatch(said) if at > first + 1 else None
-            if match is None and (named := _ANY_NAME.fullmatch(said)):
-                is_raised = f"raise {named['type']}" in lines[at - 1]
-                match = named if is_raised or named["type"] == "Exception" else None
-            return (at, match.groupdict("")) if match else None
-    return None
+        text = visible_text(lines[offset].decode("utf-8", "replace")[:LINE_CHARS_MAX])
+        match = book.find("job", text, "exception.code")
+        if match is not None and match.message.role == "cause":
+            groups = {"type": raised.type, "message": raised.message, "kind": "code"}
+            record = make_record("exception", text, groups, year)
+            added.append((offset, msgspec.structs.replace(record, entry=match.message)))
+    return sorted(records + added, key=lambda item: item[0]) if added else records

@@ -477,9 +477,6 @@ _STORAGE: Final[Gates] = (
     ),
 )
 
-#: Lines of a traceback that Python prints and ignores, as it does for destructors.
-IGNORED_LINES_MAX: Final = 16
-
 #: What Python prints between two exceptions of one traceback.
 _CHAINED: Final = r"above exception(?:, another exception| was the direct cause)"
 

@@ -13,6 +13,11 @@ from detectors.core.rules.jobs.exits import VICTIM_CODES
 from detectors.inspect.context import Context
 from detectors.inspect.findings import EvidenceLine, Finding, finding, message_finding
 from detectors.inspect.train_log.features import advice_on_feature
+from detectors.inspect.train_log.frame_advice import (
+    advice_on_packages,
+    own_advice,
+    where_raised,
+)
 from detectors.inspect.train_log.later_errors import later_error, uncaught_error
 from detectors.inspect.train_log.missing_names import advice_on_names
 from detectors.inspect.train_log.records import (
@@ -22,17 +27,10 @@ from detectors.inspect.train_log.records import (
     TrainingLog,
     rank_of_file,
 )
-from detectors.inspect.train_log.tracebacks import (
-    TracebackFrame,
-    advice_on_packages,
-    frames_above,
-    own_advice,
-    where_raised,
-)
 from detectors.inspect.unknown_lines import failure_before
 from outrider.catalogue.message_book import MESSAGES, Message
 from outrider.parsers.last_words import LINES_AFTER_FAILURE_MAX
-from outrider.parsers.prefixes import origin
+from outrider.parsers.tracebacks import TracebackFrame
 from outrider.signals import Subject
 
 #: Exit codes of consequences: stopped by the launcher, or aborted by a watchdog.
@@ -402,7 +400,7 @@ def cause_finding(one: LogRecord, episode: Episode, log: TrainingLog, context: C
     if one.cause is not None:
         entry = _within(one.cause, chain[0].cause)
         if entry.is_general:
-            said, frames = _about_traceback(one, chain, log)
+            said, frames = _about_traceback(one, chain)
             cascade = said + cascade
             advice = _advice(entry, one.details.message or "", frames)
             entry = msgspec.structs.replace(entry, advice=advice)
@@ -472,14 +470,12 @@ def _vagueness(one: LogRecord) -> float:
 
 
 def _about_traceback(
-    one: LogRecord, chain: list[LogRecord], log: TrainingLog
-) -> tuple[str, list[TracebackFrame]]:
+    one: LogRecord, chain: list[LogRecord]
+) -> tuple[str, Sequence[TracebackFrame]]:
     """Return where an exception was raised and how its traceback ends, and its frames."""
     is_wrapper = one.cause is not None and one.cause.is_wrapper
     first = chain[1] if is_wrapper and one is chain[0] and len(chain) > 1 else one
-    source = next((each for each in log.sources if each.file == first.file), None)
-    rank = origin(first.record.text).rank
-    frames = frames_above(source, first.line, rank) if source and first.what == "exception" else []
+    frames = first.frames if first.what == "exception" else ()
     where = where_raised(frames)
     if own_words(chain[-1]) == own_words(one):
         return where, frames

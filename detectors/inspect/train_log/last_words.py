@@ -8,8 +8,8 @@ from typing import Final
 from detectors.inspect.context import Context
 from detectors.inspect.findings import EvidenceLine, Finding, message_finding
 from detectors.inspect.sources import Source
+from detectors.inspect.train_log.frame_advice import exception_of
 from detectors.inspect.train_log.records import TrainingLog
-from detectors.inspect.train_log.tracebacks import exception_of, frames_above
 from detectors.inspect.unknown_lines import unknown_before
 from detectors.inspect.unread import last_cut_traceback
 from outrider.parsers.job_messages import with_entry
@@ -36,7 +36,6 @@ _TRACE: Final = re.compile(
     r"NCCL INFO \S{0,200}?(?:(?P<rdma>net_ib|ibvwrap)|(?P<shared_memory>shm)|(?P<socket>socket))"
     r"[\w/]{0,30}\.(?:cc|cu|h):\d{1,5} -> 2\b"
 )
-_NEVER_BUILT: Final = "object has no attribute 'ds_opt_"
 
 
 def with_known_last_words(
@@ -59,12 +58,12 @@ def with_known_last_words(
 
 
 def _of_destructor(source: Source, log: TrainingLog, context: Context) -> Finding | None:
-    """Return the finding of DeepSpeed's optimizer, whose destructor shows that it was not built."""
+    """Return the finding of a destructor's error which shows that its object was never built."""
     for number, text in islice(source.last_lines(), LINES_AFTER_MAX):
-        if _NEVER_BUILT not in text or log.figures.has_steps():
+        if log.figures.has_steps():
             continue
         record = parse_line(text, book=log.messages)
-        if record and record.entry and record.entry.role == "cause":
+        if record and record.entry and any(map(text.__contains__, record.entry.even_if_ignored)):
             line = EvidenceLine(line=number, text=record.text, file=source.file)
             return message_finding(record.entry, context.rank_subject(record.rank), [line])
     return None
@@ -74,7 +73,9 @@ def _raised_by_last_line(source: Source, log: TrainingLog, context: Context) -> 
     """Return the finding of a traceback that is cut off right below the statement that raised."""
     end, last = next((one for one in source.last_lines() if any(map(str.isalpha, one[1]))), (0, ""))
     rank = origin(last).rank
-    frames = frames_above(source, end + 1, rank)
+    traceback = log.last_tracebacks.get(source.file)
+    cut = traceback.exceptions[-1] if traceback and traceback.exceptions else None
+    frames = cut.frames[::-1] if cut and not cut.type else []
     if not frames or not (raised := exception_of(frames[0])):
         return None
     if frames[0].code.removesuffix(" ..") not in last:

@@ -27,7 +27,6 @@ from detectors.inspect.train_log.figures import FILES_MAX, Figures, is_of_last_e
 from detectors.inspect.train_log.machines import Machines
 from detectors.inspect.train_log.setbacks import End
 from detectors.inspect.train_log.stages import with_headings
-from detectors.inspect.train_log.stray_tracebacks import SAVES, stray_tracebacks
 from outrider.catalogue.message_book import MESSAGES, Message, MessageBook
 from outrider.parsers.host_reports import read_host_report
 from outrider.parsers.job_messages import is_machine_state
@@ -41,8 +40,8 @@ from outrider.parsers.line_filter import LineFilter
 from outrider.parsers.mentions import without_mentions
 from outrider.parsers.own_reasons import with_own_reasons
 from outrider.parsers.prefixes import YEAR_UNKNOWN, last_message, origin, stamp, with_year
+from outrider.parsers.tracebacks import Traceback, TracebackFrame, parse_tracebacks
 from outrider.parsers.train_log import Scanner, parse_line
-from outrider.parsers.train_log_errors import IGNORED_LINES_MAX
 from outrider.parsers.train_log_rule import LINE_CHARS_MAX, Details, Record, Step, make_record
 
 #: Records of one kind that an episode keeps: causes are early, and floods repeat.
@@ -172,6 +171,8 @@ class LogRecord(msgspec.Struct, gc=False):
     `at`: seconds of its own stamp, or of the last stamp before it in the same file, or None.
     `root_at`: torchrun lists this exit as `Root Cause`, with that time; infinite without one.
     `is_later_failure`: it lists this exit among the other failures.
+    `frames`: those of the traceback that it ends, the innermost first.
+    `is_ignored`: it is in a traceback that Python says it has ignored.
     """
 
     line: int
@@ -181,6 +182,8 @@ class LogRecord(msgspec.Struct, gc=False):
     order: int = 0
     root_at: float | None = None
     is_later_failure: bool = False
+    frames: Sequence[TracebackFrame] = ()
+    is_ignored: bool = False
 
     @property
     def what(self) -> str:
@@ -280,6 +283,8 @@ class TrainingLog:
     records: int = 0
     #: The lines of each file's tracebacks that do not end their process.
     strays: dict[str | None, list[range]] = field(default_factory=dict)
+    #: The last traceback of each file.
+    last_tracebacks: dict[str | None, Traceback] = field(default_factory=dict)
     #: Whether the script reports its regular end in its own words, below its last progress.
     has_own_end: bool = False
 
@@ -419,7 +424,6 @@ class _Builder:
         self._steps_after_goal = 0
         self._has_advanced = False
         self._last_progress = ""
-        self._ignored: LogRecord | None = None
 
     def add(self, one: LogRecord) -> None:
         """Sort in the next record."""
@@ -484,24 +488,14 @@ class _Builder:
     def _is_ignored(self, one: LogRecord) -> bool:
         """Return whether a record reports an error that did not end its process."""
         if one.what == "ignored_traceback":
-            is_save = "atexit" in one.record.text and SAVES.search(one.record.text)
-            self._ignored = None if is_save else one
             return True
         if one.what in _OF_SYSTEM_CALLS and " DEBUG " in one.record.text:
             return True
         if one.what == "ignored_exception":
             self._log.unread.clear()  # the first line of its traceback
             return True
-        start = self._ignored
-        if start is None or (one.file, one.record.rank) != (start.file, start.record.rank):
-            return False
-        if one.what != "unread":
-            self._ignored = None
-        return (
-            one.what in ("unread", "exception", "cause")
-            and one.line - start.line <= IGNORED_LINES_MAX
-            and not one.is_of_a_part
-        )
+        is_of_traceback = one.what in ("unread", "exception", "cause")
+        return one.is_ignored and is_of_traceback and not one.is_of_a_part
 
     def _step(self, found: Step, text: str) -> None:
         step = found.number
@@ -774,11 +768,20 @@ def _read(source: Source, year: int, log: TrainingLog) -> Iterator[LogRecord]:
         log.machines.begin_block(number, block, before)
         records = scanner.feed(block, before)
         outline = scanner.outline()
-        records = with_own_reasons(block, outline, records, year, log.messages)
+        tracebacks = parse_tracebacks(block, outline, before)
+        records = with_own_reasons(block, outline, records, year, log.messages, tracebacks)
         if any(word in outline for word in _SERIOUS_WORDS):
             records = _with_serious(block, records, year)
-            strays = log.strays.setdefault(file, [])
-            strays += islice(stray_tracebacks(block, number, before), _STRAYS_MAX - len(strays))
+        _keep_tracebacks(tracebacks, number, file, log)
+        frames = {
+            offset: raised.frames[::-1]
+            for traceback in tracebacks
+            for raised in traceback.exceptions
+            for offset in raised.lines
+        }
+        ignored = {
+            offset for traceback in tracebacks if traceback.is_ignored for offset in traceback.lines
+        }
         before = block
         records = with_epoch_headings(block, outline, records)
         for offset, record in with_headings(block, outline, records):
@@ -807,9 +810,28 @@ def _read(source: Source, year: int, log: TrainingLog) -> Iterator[LogRecord]:
                     figures.ended(file)
                 else:
                     log.machines.add(line, record)
-            yield LogRecord(line, file, record, last)
+            placed = LogRecord(line, file, record, last)
+            if tracebacks:
+                placed.frames = frames.get(offset, ())
+                placed.is_ignored = offset in ignored
+            yield placed
         if known.lines(outline):
             _keep_kernel(block, number, file, log, known)
+
+
+def _keep_tracebacks(
+    tracebacks: list[Traceback], first_line: int, file: str | None, log: TrainingLog
+) -> None:
+    """Remember the last traceback of a block, and the lines of those that did no harm."""
+    if not tracebacks:
+        return
+    log.last_tracebacks[file] = max(tracebacks, key=lambda traceback: traceback.lines[-1])
+    strays = log.strays.setdefault(file, [])
+    harmless = (found for found in tracebacks if found.is_handled and not found.mentions_save)
+    strays += (
+        range(first_line + found.lines[0], first_line + found.lines[-1] + 1)
+        for found in islice(harmless, _STRAYS_MAX - len(strays))
+    )
 
 
 def _with_serious(

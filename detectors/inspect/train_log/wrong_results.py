@@ -17,6 +17,7 @@ from detectors.inspect.train_log.figures import SPOILED_STEPS
 from detectors.inspect.train_log.records import LOSSES_TO_RECOVER, LogRecord, TrainingLog
 from detectors.inspect.train_log.setbacks import End
 from outrider.catalogue import Repair, Response
+from outrider.catalogue.libraries import libraries
 from outrider.parsers.last_words import LINE_CHARS_MAX
 from outrider.signals import Subject
 
@@ -31,11 +32,7 @@ _WARNING_LINES_MAX: Final = 200
 #: A step of transformers, and one in which no label counted.
 _STEP: Final = "{'loss': "
 _ZERO_LOSS: Final = "{'loss': 0.0,"
-#: transformers prints a NaN loss as 0. The loss of a policy, beside its rewards, may truly be 0.
-_HIDDEN_NAN: Final = re.compile(r"\{'loss': 0\.0, 'grad_norm': (?:tensor\()?nan\b(?!.*reward)")
-#: verl has no loss without a prefix.
-_SPOILED_POLICY: Final = "/pg_loss:nan"
-#: The newest steps that must agree: one alone may have overflowed, or have had one bad sample.
+#: The newest steps that must agree: one alone may have had one bad sample.
 _STEPS_TO_AGREE: Final = 2
 
 
@@ -72,12 +69,11 @@ def _newest_with(source: Source, words: str, count: int) -> list[EvidenceLine]:
 def _spoiled_last_step(log: TrainingLog, context: Context) -> list[Finding]:
     """Judge the newest steps of an excerpt that is too short for the rules on losses."""
     for source in () if log.episodes or log.has_ended_well() else log.sources:
-        steps = _newest_with(source, _STEP, _STEPS_TO_AGREE)
-        if not all(_HIDDEN_NAN.search(one.text) for one in steps):
-            continue
-        of_policy = _newest_with(source, "/pg_loss:", 1)
-        if lines := steps[::-1] or [one for one in of_policy if _SPOILED_POLICY in one.text]:
-            return [_spoiled(None, lines, "The loss of the newest step is not finite.", context)]
+        for form in libraries().hidden_nans:
+            steps = _newest_with(source, form.step, form.steps_to_agree)
+            if steps and all(re.search(form.pattern, step.text) for step in steps):
+                why = "The loss of the newest step is not finite."
+                return [_spoiled(None, steps[::-1], why, context)]
     return []
 
 

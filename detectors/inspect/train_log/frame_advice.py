@@ -1,0 +1,71 @@
+"""Say where an exception was raised, and what its frames and its message suggest."""
+
+import re
+from collections.abc import Sequence
+from typing import Final
+
+from outrider.parsers.tracebacks import TracebackFrame
+
+#: A sentence of a message that tells its reader what to do. To report a bug repairs nothing.
+_INSTRUCTION: Final = re.compile(
+    r"(?:[.!,;:] +|^)(?P<said>(?:[Pp]lease|Try|Consider|Make sure|Ensure|Set|Use|Pass|Install"
+    r"|Upgrade|Specify|Did you|To (?:fix|avoid|use|enable|solve|resolve)|HINT(?=:)"
+    r"|Either|Disable|Enable|Increase|Decrease|Reduce|Remove|Downgrade|Reinstall|Provide|Run(?= `)"
+    r"|(?<=[,;] )(?:try|use|set|pass|consider|make sure|you (?:can|should|must|need to))"
+    r"|You (?:can|should|must|need to|have to|may (?:need|want)))\b"
+    r"(?! (?:report|file|open|submit|contact|see|refer|not)\b)(?:(?![.?!] +[A-Z]).){8,300}[.?!]?)"
+)
+#: Source lines that raise: with the start of a message in a string, and by an assertion.
+_RAISE: Final = re.compile(
+    r"""raise (?P<type>[\w.]{1,80})\(f?(?P<quote>["'])(?P<message>(?:(?!(?P=quote)).){8,})"""
+)
+_ASSERT: Final = re.compile(r"""assert .*?(?:, f?(?P<quote>["'])(?P<message>.*?)(?P=quote)?)?""")
+
+
+def where_raised(frames: Sequence[TracebackFrame]) -> str:
+    """Return sentences on the line that raised, and on the program's own line that led there."""
+    if not frames:
+        return ""
+    last = frames[0]
+    own = next((one for one in frames if one.is_own), last)
+    called = "" if own is last else f", called from {own.place}"
+    said = f" It was raised in {last.place}{called}."
+    if last.code and not last.code.startswith("raise "):  # that only repeats the message
+        said += f" The line that failed is `{last.code}`."
+    if own is not last and own.code:
+        said += f" The program's own line is `{own.code}`."
+    return said
+
+
+def exception_of(frame: TracebackFrame) -> str | None:
+    """Return the exception that a frame's source line raises, as Python would print it."""
+    if raised := _RAISE.match(frame.code):
+        return f"{raised['type']}: {raised['message']}"
+    if asserted := _ASSERT.fullmatch(frame.code):
+        return ": ".join(filter(None, ("AssertionError", asserted["message"])))
+    return None
+
+
+def own_advice(message: str) -> tuple[str, ...]:
+    """Return the sentence in which an exception says how to avoid it, as a quotation."""
+    found = _INSTRUCTION.search(message)
+    return (f'Follow the message itself: "{found["said"].strip()}"',) if found else ()
+
+
+def advice_on_packages(frames: Sequence[TracebackFrame]) -> tuple[str, ...]:
+    """Return what to check if an installed package raised the exception."""
+    if not frames or not (package := frames[0].package):
+        return ()
+    # PyTorch stands between any two modules of a model.
+    callers = (one for one in frames if one.is_own or one.package not in (package, "", "torch"))
+    caller = next(callers, None)
+    if caller is not None and not caller.is_own:
+        return (
+            f"It was raised in the package {package}, which {caller.package} called: check that "
+            f"their versions fit each other.",
+        )
+    passed = f"what {caller.place} passes to it" if caller else "what it is given"
+    return (
+        f"It was raised in the package {package}: check {passed}, and that {package} has the "
+        "version that the program was written for.",
+    )
