@@ -3,7 +3,7 @@
 import re
 from collections.abc import Iterable
 from dataclasses import dataclass, replace
-from typing import Final, Literal
+from typing import TYPE_CHECKING, Final, Literal
 
 import msgspec
 
@@ -12,6 +12,9 @@ from outrider.catalogue import FAULTS, RESPONSES, Culprit, Repair, Response
 from outrider.catalogue.message_book import Message
 from outrider.protocol.wire import JsonObject
 from outrider.signals import Subject
+
+if TYPE_CHECKING:
+    from outrider.parsers.tracebacks import TracebackFrame
 
 State = Literal["open", "resolved"]
 
@@ -88,9 +91,13 @@ class FirstFailure:
 
     Attributes:
         node: where it ran, by the launcher's first report of an exit.
+        frames: its stack or traceback, the innermost first.
+        ranks: all ranks that reported an error with it.
     """
 
     node: str | None = None
+    frames: "tuple[TracebackFrame, ...]" = ()
+    ranks: tuple[int, ...] = ()
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -42,8 +42,14 @@ def has_failure(text: str) -> bool:
     )
 
 
-def unknown_before(source: Source, end: int, count: int, book: MessageBook) -> list[EvidenceLine]:
-    """Return those of `count` lines above line `end` that follow all progress, and are unknown."""
+def unknown_before(
+    source: Source, end: int, count: int, book: MessageBook, *, has_failed: bool = False
+) -> list[EvidenceLine]:
+    """Return those of `count` lines above line `end` that follow all progress, and are unknown.
+
+    Args:
+        has_failed: a launcher reports a failure, so lines below the run's regular end count too.
+    """
     found = []
     for line in (one for one in different_lines(source) if one.line < end):
         if end - line.line > count:
@@ -52,7 +58,7 @@ def unknown_before(source: Source, end: int, count: int, book: MessageBook) -> l
         if record is None:
             found += [] if is_kernel_log(line.text) else [line]
         elif record.what in OF_THE_END:
-            return []
+            return found if has_failed and record.what in ("finished", "done") else []
         elif record.what in ("step", "progress"):
             break
     return found
@@ -85,24 +91,23 @@ def unknown_of_job(source: Source, book: MessageBook) -> list[EvidenceLine]:
     return found[::-1]
 
 
-def failure_before(
+def failures_before(
     source: Source, number: int, book: MessageBook, *, or_complaint: bool = False
-) -> EvidenceLine | None:
-    """Return the last unknown failure between a job's last progress and a line.
+) -> Iterator[EvidenceLine]:
+    """Yield the unknown failures between a job's last progress and a line, the last first.
 
     Args:
         or_complaint: a line that has an entry as last words counts too, whatever its words are.
     """
-    earlier = (one for one in different_lines(source) if one.line < number)
+    earlier = (line for line in different_lines(source) if line.line < number)
     for line in islice(earlier, JOB_LINES_MAX):
         record = parse_line(line.text, book=book)
         if record is None and (
             is_own_failure(line.text) or (or_complaint and entry_of_last_words(line.text, book))
         ):
-            return line
+            yield line
         if record is not None and record.what in ("step", "progress"):
             break
-    return None
 
 
 def different_lines(source: Source) -> Iterator[EvidenceLine]:

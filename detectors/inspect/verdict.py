@@ -9,7 +9,7 @@ from detectors.inspect.joining import join_findings
 from detectors.inspect.results import goes_on_after, is_only_a_result
 from detectors.inspect.sources import Source
 from detectors.inspect.unknown_kernel_lines import unknown_of_kernel
-from detectors.inspect.unknown_lines import failure_before, is_fatal, unknown_of_job
+from detectors.inspect.unknown_lines import failures_before, is_fatal, unknown_of_job
 from detectors.inspect.unread import last_cut_traceback, unread_finding
 from outrider.errors import InputError
 
@@ -72,9 +72,8 @@ def _unknown_failures_of_job(
         is_quoted = source.unread.job.count or source.unread.machine.count
         unread = [line for line in sources[0].unread.job.first if line.file == source.file]
         if (cut := last_cut_traceback(unread)) is not None:
-            source.unread.before_traceback = failure_before(
-                source, cut.line, context.messages, or_complaint=True
-            )
+            above = failures_before(source, cut.line, context.messages, or_complaint=True)
+            source.unread.before_traceback = next(above, None)
         for line in () if is_quoted else filter(is_fatal, lines):
             source.unread.job.add(line)
     return failures

@@ -58,6 +58,15 @@ _JAX: Final[Gates] = (
         "heartbeat timeout",
         rule("peer_lost", "task:", r"/task:(?P<rank>\d{1,7})\b.{0,40}heartbeat timeout"),
     ),
+    # Below a barrier's time-out, each task that did not reach it has a line.
+    gate(
+        "/job:jax_worker/",
+        rule(
+            "absent_rank",
+            "/task:",
+            r"(?:^|\s)/job:\w{1,40}/replica:\d{1,4}/task:(?P<ranks>\d{1,7})\s*$",
+        ),
+    ),
     gate(
         "Barrier timed out",
         rule("start_failed", "PjRT_Client_Connect", r"Barrier timed out"),

@@ -10,6 +10,7 @@ from detectors.inspect.results import ends_with_results
 from detectors.inspect.sources import Source
 from detectors.inspect.train_log.candidates import find_candidates
 from detectors.inspect.train_log.figures import Figures
+from detectors.inspect.train_log.first_failure import work_back
 from detectors.inspect.train_log.last_words import with_known_last_words
 from detectors.inspect.train_log.log_ends import (
     ends_with_full_bar,
@@ -74,7 +75,7 @@ def _parse(sources: Sequence[Source], context: Context, earlier: Figures | None)
 
 def _work_back(findings: list[Finding], log: TrainingLog, context: Context) -> list[Finding]:
     """Look above the end of the first process that died, and above the end of the log."""
-    findings = with_known_last_words(findings, log, context)
+    findings = with_known_last_words([work_back(found, log) for found in findings], log, context)
     if not any(found.needs_operator for found in findings):
         findings = with_fatal_signal(findings, log, context) or find_silent_exit(log, context)
     return findings

@@ -27,9 +27,9 @@ from detectors.inspect.train_log.records import (
     TrainingLog,
     rank_of_file,
 )
-from detectors.inspect.unknown_lines import failure_before
+from detectors.inspect.unknown_lines import failures_before
 from outrider.catalogue.message_book import MESSAGES, Message
-from outrider.parsers.last_words import LINES_AFTER_FAILURE_MAX
+from outrider.parsers.prefixes import Stamp, seconds_between
 from outrider.parsers.tracebacks import TracebackFrame
 from outrider.signals import Subject
 
@@ -330,6 +330,8 @@ def is_root(
     return one.stamp - waits[0].stamp <= (LATE_SECONDS if unprovoked else SLACK_SECONDS)
 
 
+#: Other ranks notice a death when a time-out ends, and sites set time-outs of up to two hours.
+_FOLLOWS_SECONDS_MAX: Final = 2.5 * 3600
 #: Ranks with the same error that an explanation lists.
 _RANKS_NAMED: Final = 8
 _QUOTED_CHARS_MAX: Final = 200
@@ -382,11 +384,15 @@ def cause_finding(one: LogRecord, episode: Episode, log: TrainingLog, context: C
     subject = place(one, episode, log, context)
     same = _on_other_ranks(one, subject.rank, episode)
     shown = {id(other) for other in (one, *same.values())}
-    follow = [other for other in episode.records if id(other) not in shown]
+    others = [other for other in episode.records if id(other) not in shown]
+    follow = [other for other in others if _is_close_in_time(one, other)]
     evidence = [other.evidence() for other in [one, *same.values(), *follow][:7]]
     count = "1 other line follows" if len(follow) == 1 else f"{len(follow)} other lines follow"
     cascade = f" {count} from it." if follow else ""
-    if not follow and _may_be_caught(one) and log.figures.has_steps():
+    if apart := [other for other in others if not _is_close_in_time(one, other)]:
+        place_apart = apart[0].evidence().place
+        cascade += f" The error in {place_apart} is hours apart, and may have another cause."
+    if not others and _may_be_caught(one) and log.figures.has_steps():
         cascade = " No line shows that the job ended: the program may have caught this error."
     if (later := later_error(chain, episode)) and later.cause:
         cascade = (
@@ -420,10 +426,18 @@ def cause_finding(one: LogRecord, episode: Episode, log: TrainingLog, context: C
             return outcome_finding("process_not_heard", subject, evidence, context, cascade)
         case _:
             if name := _EXIT_OUTCOMES.get(exit_code(one) or 0, ""):
-                found = outcome_finding(name, subject, evidence, context, cascade)
-                return with_last_words(found, one, log) if is_crash(one) else found
+                return outcome_finding(name, subject, evidence, context, cascade)
             last = _last_words(one, episode, log)
             return _plain_exit(one, subject, evidence, last, _other_roots(subject, episode))
+
+
+def _is_close_in_time(cause: LogRecord, other: LogRecord) -> bool:
+    """Return whether a record can follow from a cause, as far as their stamps show."""
+    if cause.stamp is None or other.stamp is None:
+        return True
+    first = Stamp(cause.stamp, cause.record.yearless)
+    seconds = seconds_between(first, Stamp(other.stamp, other.record.yearless))
+    return abs(seconds or 0.0) <= _FOLLOWS_SECONDS_MAX
 
 
 def _advice(entry: Message, message: str, frames: Sequence[TracebackFrame]) -> tuple[str, ...]:
@@ -551,8 +565,6 @@ def _by_entry(
     found = entry_finding(one, entry, subject, evidence, cascade)
     if one.what == "nan_local":
         return _nan(one, episode, subject, evidence, context)
-    if entry.name in ("loader_worker_died", "loader_worker_crashed", "process_crashed"):
-        return with_last_words(found, one, log)
     if entry.fault == "job.snapshot_failed":
         return _with_culprit_of_save(found, one)
     is_of_save = "Input/output" in (one.details.errno or "") or (
@@ -721,21 +733,8 @@ def _last_words(end: LogRecord, episode: Episode, log: TrainingLog) -> EvidenceL
         if one.order < end.order and one.details.type not in _OF_LAUNCHERS:
             return one.evidence()
     sources = (one for one in log.sources if one.file == end.file)
-    return next((failure_before(one, end.line, log.messages) for one in sources), None)
-
-
-def with_last_words(found: Finding, end: LogRecord | EvidenceLine, log: TrainingLog) -> Finding:
-    """Quote the unknown failure shortly before a process died: native code prints its reason so."""
-    sources = (one for one in log.sources if one.file == end.file)
-    said = next((failure_before(one, end.line, log.messages) for one in sources), None)
-    if said is None or end.line - said.line > LINES_AFTER_FAILURE_MAX:
-        return found
-    why = f'{found.explanation} The error before it: "{said.text[-_QUOTED_CHARS_MAX:]}".'
-    return replace(
-        found,
-        explanation=why,
-        evidence=tuple(dict.fromkeys((said, *found.evidence))),
-        next_steps=(f"Begin with the error in line {said.line}.", *found.next_steps),
+    return next(
+        (line for one in sources for line in failures_before(one, end.line, log.messages)), None
     )
 
 

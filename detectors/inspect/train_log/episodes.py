@@ -29,7 +29,6 @@ from detectors.inspect.train_log.causes import (
     place,
     start_finding,
     tier,
-    with_last_words,
 )
 from detectors.inspect.train_log.collectives import (
     NETWORK_KINDS,
@@ -40,6 +39,7 @@ from detectors.inspect.train_log.collectives import (
 )
 from detectors.inspect.train_log.machine_faults import with_victims
 from detectors.inspect.train_log.planned_stops import find_planned_stop
+from detectors.inspect.train_log.rank_comparison import compare_ranks
 from detectors.inspect.train_log.records import (
     EXITS,
     Episode,
@@ -96,8 +96,11 @@ def explain_episode(
     if found is None:
         return []
     node = next(filter(None, (end.record.node for end in episode.of(*EXITS))), None)
-    causes = _by_cause(found, episode, log, context)
-    return [replace(cause, failure=FirstFailure(node=node)) for cause in causes]
+    causes = [
+        replace(cause, failure=FirstFailure(node=node, frames=tuple(_first(cause, episode).frames)))
+        for cause in _by_cause(found, episode, log, context)
+    ]
+    return [compare_ranks(cause, episode, log, context) for cause in causes]
 
 
 def _analyze_episode(
@@ -466,8 +469,7 @@ def _teardown_only(
         return outcome_finding("store_lost", context.rank_subject(0), evidence, context)
     subject = context.rank_subject(None)
     if first.what in (*EXITS, "abort"):
-        aborted = outcome_finding("rank_aborted", subject, evidence, context)
-        return with_last_words(aborted, first, log)
+        return outcome_finding("rank_aborted", subject, evidence, context)
     why = "The job broke down, but only consequences are in this log"
     if first.what == "ib_completion":
         why += ": RDMA requests failed because their connection had broken, here or at the peer."

@@ -159,7 +159,9 @@ def _last_words(
     """Return the finding of the most specific, then the first complaint shortly above a line."""
     complaint = most_telling(
         Complaint(entry, line.line, line.text)
-        for line in unknown_before(source, end, LINES_AFTER_MAX + 1, log.messages)
+        for line in unknown_before(
+            source, end, LINES_AFTER_MAX + 1, log.messages, has_failed=exit_found is not None
+        )
         if (entry := entry_of_last_words(line.text, log.messages)) is not None
         and not (entry.before_steps and log.figures.has_steps())
     )

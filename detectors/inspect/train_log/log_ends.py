@@ -8,7 +8,8 @@ from typing import Final
 from detectors.inspect.context import Context
 from detectors.inspect.findings import EvidenceLine, Finding, finding
 from detectors.inspect.sources import Source
-from detectors.inspect.train_log.causes import SIGNAL_OUTCOMES, outcome_finding, with_last_words
+from detectors.inspect.train_log.causes import SIGNAL_OUTCOMES, outcome_finding
+from detectors.inspect.train_log.first_failure import work_back
 from detectors.inspect.train_log.planned_stops import PLANS, hangup_finding
 from detectors.inspect.train_log.records import LogRecord, TrainingLog
 from detectors.inspect.train_log.setbacks import End
@@ -52,8 +53,7 @@ def with_fatal_signal(found: list[Finding], log: TrainingLog, context: Context) 
         more = _AFTER_THE_END if log.has_ended_well() else ""
         subject = context.rank_subject(origin(line.text).rank)
         ended = outcome_finding(name, subject, [line], context, more)
-        ended = ended if signal == Signals.SIGKILL else with_last_words(ended, line, log)
-        ended = hangup_finding(line, context) if signal == Signals.SIGHUP else ended
+        ended = hangup_finding(line, context) if signal == Signals.SIGHUP else work_back(ended, log)
         return [ended, *(one for one in found if one.fault != "job.planned_stop")]
     return found
 

@@ -119,7 +119,14 @@ FATAL: Final = frozenset(
 )
 
 #: Kinds that do not show whether a job is well.
-_SAY_NOTHING: Final = FRAMES | {"address", "process_place", "harmless", "script_end", "epoch"}
+_SAY_NOTHING: Final = FRAMES | {
+    "address",
+    "process_place",
+    "absent_rank",
+    "harmless",
+    "script_end",
+    "epoch",
+}
 
 #: Kinds that are found by the text of an errno, which libraries also log when they try something.
 _OF_SYSTEM_CALLS: Final = ("storage_error", "host_oom", "port_in_use", "peer_connect", "cause")
@@ -466,7 +473,7 @@ class _Builder:
             self._last_progress = record.text
         elif what == "finished":
             self._finished(one)
-        elif what == "reason":
+        elif what in ("reason", "absent_rank"):
             if self._open is not None:
                 self._open.add(one)
         elif what == "elastic_field":

@@ -41,6 +41,7 @@ def is_trouble(one: LogRecord) -> bool:
         "elastic_root",
         "elastic_closing",
         "process_place",
+        "absent_rank",
         *FRAMES,
         "diagnosis",
         "reason",
