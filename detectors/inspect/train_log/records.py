@@ -87,7 +87,6 @@ RESULTS: Final = frozenset(
         "rerun",
         "rerun_unexpected",
         "rerun_same_gpu",
-        "overflow",
         "scale_minimum",
         "nan_text",
         "replica_mismatch",
@@ -284,6 +283,9 @@ class TrainingLog:
     success: LogRecord | None = None
     #: Lines with a step or a finite loss since the last report of a NaN.
     losses_since_nan: int = 0
+    #: The newest overflows that name their loss scale, and the reports of progress since the last.
+    overflows: deque[LogRecord] = field(default_factory=lambda: deque(maxlen=KEEP_OF_A_KIND))
+    losses_since_overflow: int = 0
     #: The newest result of an epoch, or the script's last words, unless a step has followed it.
     last_epoch: LogRecord | None = None
     #: How many records it has.
@@ -478,6 +480,10 @@ class _Builder:
                 self._open.add(one)
         elif what == "elastic_field":
             self._elastic(one)
+        elif what == "overflow":
+            if one.details.scale is not None:
+                log.overflows.append(one)
+                log.losses_since_overflow = 0
         elif what in RESULTS:
             if what == "nan_text":
                 log.losses_since_nan = 0
@@ -573,6 +579,7 @@ class _Builder:
 
     def _advanced(self) -> None:
         self._has_advanced = True
+        self._log.losses_since_overflow += 1
         if self._log.success is not None:
             self._steps_after_goal += 1
             if self._steps_after_goal > LATE_STEPS_MAX:

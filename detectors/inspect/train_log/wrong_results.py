@@ -32,6 +32,10 @@ _WARNING_LINES_MAX: Final = 200
 #: A step of transformers, and one in which no label counted.
 _STEP: Final = "{'loss': "
 _ZERO_LOSS: Final = "{'loss': 0.0,"
+#: A healthy fp16 run begins with overflows too, and settles at a scale in the hundreds or higher.
+_COLLAPSED_SCALE: Final = 8.0
+_HALVINGS_MIN: Final = 4
+_AVOID_OVERFLOWS: Final = "Stop the job; resume it with bf16, or with a lower learning rate."
 #: The newest steps that must agree: one alone may have had one bad sample.
 _STEPS_TO_AGREE: Final = 2
 
@@ -120,6 +124,18 @@ def _in_words(log: TrainingLog, context: Context) -> list[Finding]:
                 next_steps=SPOILED_STEPS,
             )
         ]
+    if overflows := _collapse_of_loss_scale(log):
+        return [
+            finding(
+                "job.loss_nan",
+                context.job_subject,
+                f"The loss scale has collapsed to {overflows[-1].details.scale:g} or less: "
+                "gradients overflow in every step, and the steps are skipped.",
+                evidence=[overflow.evidence() for overflow in overflows[-6:]],
+                response="page",
+                next_steps=(_AVOID_OVERFLOWS, *SPOILED_STEPS[1:]),
+            )
+        ]
     lines = [one for one in log.results if one.what == "nan_text"]
     if not lines:
         return []
@@ -138,6 +154,19 @@ def _in_words(log: TrainingLog, context: Context) -> list[Finding]:
             next_steps=SPOILED_STEPS,
         )
     ]
+
+
+def _collapse_of_loss_scale(log: TrainingLog) -> list[LogRecord]:
+    """Return the newest overflows if they have driven the scale down, and no training follows."""
+    streak: list[LogRecord] = []
+    for overflow in log.overflows:
+        scale = overflow.details.scale or 0.0
+        if streak and scale > (streak[-1].details.scale or 0.0):
+            streak.clear()  # the scale has grown in between, so steps have succeeded
+        streak.append(overflow)
+    scales = {overflow.details.scale or 0.0 for overflow in streak}
+    has_collapsed = len(scales) >= _HALVINGS_MIN and min(scales) <= _COLLAPSED_SCALE
+    return streak if has_collapsed and log.losses_since_overflow < LOSSES_TO_RECOVER else []
 
 
 def _response_to_words(lines: list[LogRecord], log: TrainingLog) -> Response:
