@@ -36,6 +36,7 @@ from detectors.inspect.train_log.setbacks import (
     refuted,
 )
 from detectors.inspect.train_log.stages import StageMarks, StageStart
+from detectors.inspect.train_log.step_times import StampedStepTimes
 from outrider.catalogue import FAULTS, RESPONSES, Culprit, Response
 from outrider.config.policy import Policy
 from outrider.fleet import Fleet, Job
@@ -238,6 +239,7 @@ class StepLines:
         self._restored: int | None = None
         #: Last step of each rank in this attempt (None: the lines name no rank).
         self._last: dict[int | None, int] = {}
+        self._stamped_times = StampedStepTimes()
         #: Ranks that print step lines, and those whose loss was not finite.
         self.printers: set[int | None] = set()
         self.bad_ranks: set[int | None] = set()
@@ -335,8 +337,11 @@ class StepLines:
         self._last[rank] = step
         if payload.step_s is not None:
             self._times.append(payload.step_s)
+        step_seconds = None
         if record.wall is not None:
             self.stamps.append(record.wall)
+            if not self._times and not self._times_before and found.number is not None:
+                step_seconds = self._stamped_times.add(rank, found.number, record.wall)
         if payload.lr == 0 and self._has_rate_faded(record):
             payload.lr = UNSET
         self._newest.append((record, line, file))
@@ -354,6 +359,8 @@ class StepLines:
         if rank is not None and rank >= self._size:
             rank = None
         signal = Signal(t=t, kind="step", job=self._job, rank=rank, value=step, source=self._source)
+        if step_seconds is not None:
+            payload = structs.replace(payload, step_s=step_seconds)
         if self.judge(signal, payload):
             self._evidence[t] = _line(record, line, file)
         if self._stage is not None and type(loss) is float and self._stage.add(loss):
@@ -471,6 +478,7 @@ class StepLines:
         if self._restored is None and (step is None or step < self._last.get(rank, -1)):
             self._earlier = self.findings(None, End.REACHED)
             self._last.clear()
+            self._stamped_times.restart()
             self._begin_run()
 
     def _next_attempt(self) -> None:
@@ -481,6 +489,7 @@ class StepLines:
         self._stage = None
         self._start_seen = False
         self._last.clear()
+        self._stamped_times.restart()
         if self._restored is not None:
             self._t += 1e-6
             signal = Signal(
@@ -565,6 +574,8 @@ class StepLines:
     def _by_result(self, vote: Vote, odd_rank: int | None, end: End) -> Finding:
         """Return the finding of a vote, as the rest of its run lets it appear."""
         found = self._by_evaluations(self._finding(vote, odd_rank))
+        if found.fault == "job.straggler":
+            return self._stamped_times.confirm(found, end)
         level = self._level()
         if found.fault == "job.loss_nan" and end is End.REACHED and self._attempt == 1:
             found = replace(found, response="ignore") if found.state == "resolved" else found
