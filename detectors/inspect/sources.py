@@ -211,6 +211,8 @@ class Source:
         self.unread = Unread()
         #: Whether a line has a form that Outrider knows.
         self.is_understood = False
+        #: Whether it is the log of a run that has made its last step.
+        self.has_finished = False
         #: Whether the end of a packed file is missing, or the middle of a very long line.
         self.is_cut_off = False
         self._tail_bytes = tail_bytes

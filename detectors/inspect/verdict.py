@@ -12,6 +12,8 @@ from detectors.inspect.unknown_kernel_lines import unknown_of_kernel
 from detectors.inspect.unknown_lines import failures_before, is_fatal, unknown_of_job
 from detectors.inspect.unread import last_cut_traceback, unread_finding
 from outrider.errors import InputError
+from outrider.parsers.last_words import is_only_a_notice
+from outrider.parsers.shell_reports import says_bad_exit
 
 
 def judge(batches: Sequence[Batch], context: Context, *, is_kind_guessed: bool) -> Verdict:
@@ -66,6 +68,7 @@ def _unknown_failures_of_job(
     for source in sources:
         lines = unknown_of_job(source, context.messages)
         lines = [line for line in lines if not is_only_a_result(line.text)]
+        lines = [line for line in lines if not _is_notice_after_the_end(line, source)]
         if lines and not any(map(is_fatal, lines)) and goes_on_after(source, lines[-1].line):
             lines = []
         failures += [(source, line) for line in lines]
@@ -77,3 +80,10 @@ def _unknown_failures_of_job(
         for line in () if is_quoted else filter(is_fatal, lines):
             source.unread.job.add(line)
     return failures
+
+
+def _is_notice_after_the_end(line: EvidenceLine, source: Source) -> bool:
+    """Return whether a finished run has printed a mild complaint, and then continued."""
+    if not source.has_finished or says_bad_exit(line.text) or not is_only_a_notice(line.text):
+        return False
+    return any(number > line.line and text.strip() for number, text in source.last_lines())

@@ -53,6 +53,8 @@ _FAILED: Final = re.compile(
     r"|^\w{1,60}error\([\"']|\b(?:training|loss|run) (?:has )?diverged\b"
     r"|sending nmi|\billegal\b|\bcorrupt|(?:^e\d{4} [\d:. ]{8,30}|: e )[\w/.-]{1,200}\.cc:\d+\] "
 )
+_INABILITY: Final = re.compile(r"\b(?:could not|unable to|cannot)\b")
+_OF_RESULTS: Final = re.compile(r"sav(?:e|ing)|writ(?:e|ing)|upload|checkpoint|ckpt|snapshot")
 #: An exception of any name, as Python prints it: `filelock._error.Timeout: `.
 _WITH_MODULE: Final = re.compile(r"(?:\[\w{1,20}\]: )?(?:[a-z_]\w{0,60}\.){1,6}[A-Z]\w{1,60}: ")
 #: An exception's type after other words or as `repr` prints it, and a root error of TensorFlow.
@@ -84,6 +86,12 @@ def says_failure(line: str) -> bool:
     """Return whether a line has the words of a failure, and none that excuse them."""
     said = _said(line)
     return bool(_FATAL.search(said) or _FAILED.search(said)) and not _HARMLESS.search(said)
+
+
+def is_only_a_notice(line: str) -> bool:
+    """Return whether a line says no more than that something other than a save was not possible."""
+    rest = _INABILITY.sub("", _said(line))
+    return not (_FATAL.search(rest) or _FAILED.search(rest) or _OF_RESULTS.search(rest))
 
 
 def is_own_failure(line: str) -> bool:

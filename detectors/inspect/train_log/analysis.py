@@ -66,7 +66,9 @@ def _find_incidents(log: TrainingLog, captures: list[Capture], context: Context)
 
 def _parse(sources: Sequence[Source], context: Context, earlier: Figures | None) -> TrainingLog:
     log = read_log(sources, context, earlier)
+    has_finished = log.has_ended_well()
     for source in sources:
+        source.has_finished = has_finished
         source.is_understood = (
             source.is_understood or ends_with_full_bar(source) or ends_with_results(source)
         )
