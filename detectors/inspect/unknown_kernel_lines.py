@@ -19,8 +19,9 @@ from outrider.parsers.kernel_log_prefix import (
     split_record,
     split_wrapped,
 )
-from outrider.parsers.last_words import LINE_CHARS_MAX, says_fatal
+from outrider.parsers.last_words import LINE_CHARS_MAX, says_failure, says_fatal
 from outrider.parsers.mentions import without_mentions
+from outrider.parsers.prefixes import stamp
 
 #: Different lines that are read at the end of a log, besides one line of each form before.
 LAST_LINES_MAX: Final = 2000
@@ -98,14 +99,12 @@ def unknown_of_kernel(source: Source, book: MessageBook) -> list[EvidenceLine]:
     is_chosen = is_excerpt(source)
     # NVIDIA's bug report has the output of many programs, and the kernel's lines with a prefix.
     takes_any_line = is_bare and BUG_REPORT not in source.head_text
-    last = ((one.line, one.text) for one in islice(different_lines(source), LAST_LINES_MAX))
-    lines = sorted(dict(chain(source.unread.forms, last)).items())
     rules = KernelLog(bare=is_bare, book=book)
     boot_t: float | None = None
     has_corrected = False
     found = []
-    for number, whole in lines:
-        text = whole[:LINE_CHARS_MAX].strip()
+    for line in _sampled_lines(source):
+        text = line.text
         if _BOOT not in text and not any(map(text.lower().__contains__, _STEMS)):
             continue
         record = (
@@ -122,11 +121,37 @@ def unknown_of_kernel(source: Source, book: MessageBook) -> list[EvidenceLine]:
             continue
         is_excused = "xid" in said or _HARMLESS.search(said)
         if not (is_excused or rules.feed(text) or book.find("kernel", record.message)):
-            found.append((said, EvidenceLine(line=number, text=text, file=source.file)))
+            found.append((said, line))
     return [
         line
         for said, line in found
         if not (has_corrected and _OF_A_REPORT.search(said)) or _NOT_CORRECTED.search(said)
+    ]
+
+
+def fatal_lines_of_tools(source: Source) -> list[EvidenceLine]:
+    """Return the lines of a terminal session in which a command, not the kernel, has given up.
+
+    A journal's services and the many probes of a bug report fail on healthy machines too.
+    """
+    if BUG_REPORT in source.head_text or not has_prefixes(source.head_text):
+        return []
+    return [
+        line
+        for line in _sampled_lines(source)
+        if not (split_record(line.text) or stamp(line.text))
+        and says_fatal(line.text)
+        and says_failure(line.text)
+        and not split_wrapped(line.text)
+    ]
+
+
+def _sampled_lines(source: Source) -> list[EvidenceLine]:
+    """Return one line of each form, and the last different lines, in their order."""
+    last = ((line.line, line.text) for line in islice(different_lines(source), LAST_LINES_MAX))
+    return [
+        EvidenceLine(line=number, text=text[:LINE_CHARS_MAX].strip(), file=source.file)
+        for number, text in sorted(dict(chain(source.unread.forms, last)).items())
     ]
 
 

@@ -8,7 +8,7 @@ from detectors.inspect.findings import EvidenceLine
 from detectors.inspect.joining import join_findings
 from detectors.inspect.results import goes_on_after, is_only_a_result
 from detectors.inspect.sources import Source
-from detectors.inspect.unknown_kernel_lines import unknown_of_kernel
+from detectors.inspect.unknown_kernel_lines import fatal_lines_of_tools, unknown_of_kernel
 from detectors.inspect.unknown_lines import failures_before, is_fatal, unknown_of_job
 from detectors.inspect.unread import last_cut_traceback, unread_finding
 from outrider.errors import InputError
@@ -28,6 +28,10 @@ def judge(batches: Sequence[Batch], context: Context, *, is_kind_guessed: bool) 
     findings = join_findings({batch.kind: batch.findings for batch in batches}, context)
     is_explained = any(found.severity or found.fault == "job.planned_stop" for found in findings)
     unknown = [] if is_explained or has_failures else _unknown_failures_of_job(batches, context)
+    if not any(map(is_unhealthy, findings)):
+        for source in _sources_of("kmsg", batches):
+            for line in fatal_lines_of_tools(source):
+                source.unread.job.add(line)
     if unread := unread_finding([source.unread for source in sources], findings):
         findings.append(unread)
     if has_failures or any(map(is_unhealthy, findings)):
