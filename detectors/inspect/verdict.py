@@ -1,10 +1,11 @@
 """Decide what can be said about files of one incident, also where no rule has found a fault."""
 
 from collections.abc import Sequence
+from dataclasses import replace
 
 from detectors.inspect.answer import Batch, Verdict, is_unhealthy
 from detectors.inspect.context import Context
-from detectors.inspect.findings import EvidenceLine
+from detectors.inspect.findings import EvidenceLine, Finding, finding
 from detectors.inspect.joining import join_findings
 from detectors.inspect.results import goes_on_after, is_only_a_result
 from detectors.inspect.sources import Source
@@ -14,6 +15,7 @@ from detectors.inspect.unread import last_cut_traceback, unread_finding
 from outrider.errors import InputError
 from outrider.parsers.last_words import is_only_a_notice
 from outrider.parsers.shell_reports import says_bad_exit
+from outrider.signals import Subject
 
 
 def judge(batches: Sequence[Batch], context: Context, *, is_kind_guessed: bool) -> Verdict:
@@ -28,12 +30,10 @@ def judge(batches: Sequence[Batch], context: Context, *, is_kind_guessed: bool) 
     findings = join_findings({batch.kind: batch.findings for batch in batches}, context)
     is_explained = any(found.severity or found.fault == "job.planned_stop" for found in findings)
     unknown = [] if is_explained or has_failures else _unknown_failures_of_job(batches, context)
-    if not any(map(is_unhealthy, findings)):
-        for source in _sources_of("kmsg", batches):
-            for line in fatal_lines_of_tools(source):
-                source.unread.job.add(line)
     if unread := unread_finding([source.unread for source in sources], findings):
         findings.append(unread)
+    if not any(map(is_unhealthy, findings)):
+        findings += _failed_commands(_sources_of("kmsg", batches), context)
     if has_failures or any(map(is_unhealthy, findings)):
         return Verdict(findings, None)
     for source in _sources_of("kmsg", batches):
@@ -48,6 +48,24 @@ def judge(batches: Sequence[Batch], context: Context, *, is_kind_guessed: bool) 
     why = "has no line that Outrider knows, so nothing can be said about it"
     why = "does not show whether its job ran or failed" if findings else why
     return Verdict(findings, InputError(why, file=sources[0].name))
+
+
+def _failed_commands(kernel_logs: Sequence[Source], context: Context) -> list[Finding]:
+    """Return a finding about the commands that have given up beside the kernel's lines."""
+    lines = [line for source in kernel_logs for line in fatal_lines_of_tools(source)]
+    if not lines:
+        return []
+    headline = "A command has failed with an error that Outrider does not know"
+    unknown = finding(
+        "monitor.blind",
+        Subject(node=context.node),
+        f"{headline}. The kernel's lines beside it show no fault.",
+        evidence=lines,
+        culprit="none",
+        decisive=False,
+        next_steps=("Look that message up, and check the driver of the device that it names.",),
+    )
+    return [replace(unknown, headline=headline)]
 
 
 def _sources_of(kind: str, batches: Sequence[Batch]) -> list[Source]:

@@ -71,6 +71,11 @@ def first_crash_stack(lines: Iterable[str]) -> CrashStack | None:
     return CrashStack(frames, host, is_native) if frames else None
 
 
+def reports_signal(line: str) -> bool:
+    """Return whether a line is the heading of a stack, which names the signal and not its cause."""
+    return _HOST.search(line) is not None
+
+
 def _native_frame(line: str) -> TracebackFrame | None:
     matches = (pattern.search(line) for pattern in _NATIVE_FRAMES if "0x" in line)
     match = next(filter(None, matches), None)

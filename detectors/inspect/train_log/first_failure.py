@@ -12,7 +12,7 @@ from detectors.inspect.findings import EvidenceLine, Finding
 from detectors.inspect.sources import Source
 from detectors.inspect.train_log.records import TrainingLog
 from detectors.inspect.unknown_lines import failures_before
-from outrider.parsers.crash_stacks import first_crash_stack
+from outrider.parsers.crash_stacks import first_crash_stack, reports_signal
 from outrider.parsers.last_words import LINE_CHARS_MAX, LINES_AFTER_FAILURE_MAX
 from outrider.parsers.prefixes import origin
 from outrider.signals import Subject
@@ -73,7 +73,7 @@ def _with_last_errors(
     nearby = [
         line
         for line in failures_before(source, death.line, log.messages)
-        if death.line - line.line <= LINES_AFTER_FAILURE_MAX
+        if death.line - line.line <= LINES_AFTER_FAILURE_MAX and not reports_signal(line.text)
     ]
     of_process = (line for line in nearby if _is_printed_by(line, found.subject))
     errors = list(islice(of_process, _ERRORS_SHOWN))[::-1] or nearby[:1]

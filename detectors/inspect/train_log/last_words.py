@@ -157,13 +157,15 @@ def _last_words(
     source: Source, end: int, exit_found: Finding | None, log: TrainingLog, context: Context
 ) -> Finding | None:
     """Return the finding of the most specific, then the first complaint shortly above a line."""
+    # After the training's regular end, the job script is in control again, as it is before a step.
+    is_training = log.figures.has_steps() and not (exit_found and log.has_ended_well())
     complaint = most_telling(
         Complaint(entry, line.line, line.text)
         for line in unknown_before(
             source, end, LINES_AFTER_MAX + 1, log.messages, has_failed=exit_found is not None
         )
         if (entry := entry_of_last_words(line.text, log.messages)) is not None
-        and not (entry.before_steps and log.figures.has_steps())
+        and not (entry.before_steps and is_training)
     )
     if complaint is None:
         return None
