@@ -1,26 +1,13 @@
 """Name the rank of a hang, from the Python stacks of a node's ranks."""
 
-import re
 from collections import defaultdict
 from collections.abc import Mapping
-from typing import Final, NamedTuple
 
-_FRAME: Final = re.compile(r'^  File "(.*)", line (\d+) in (.*)$', re.MULTILINE)
-#: Where a rank waits for others. DDP's all-reduce is awaited within the backward pass.
-_COLLECTIVE: Final = re.compile(
-    r"/torch/(?:distributed/|autograd/|futures/|accelerator/|nn/parallel/distributed\.py"
-    r"|cuda/(?:__init__|streams)\.py)"
-)
-_LIBRARY: Final = re.compile(r"/torch/|/outrider/|-packages/|/lib/python3|^<")
+from outrider.parsers.stack_places import WAITING, activity_of, is_library
+from outrider.parsers.stacks import Frame, read_frames
 
-
-class _Frame(NamedTuple):
-    file: str
-    line: str
-    function: str
-
-    def __str__(self) -> str:
-        return f"{self.function} ({self.file}:{self.line})"
+#: Frames with their line numbers, the innermost first.
+_Stack = tuple[tuple[Frame, int], ...]
 
 
 def describe_hang(dumps: Mapping[int, str]) -> list[str]:
@@ -29,12 +16,12 @@ def describe_hang(dumps: Mapping[int, str]) -> list[str]:
     Args:
         dumps: rank -> what faulthandler wrote of its main thread; empty: it did not answer.
     """
-    groups: dict[tuple[_Frame, ...], list[int]] = defaultdict(list)
+    groups: dict[_Stack, list[int]] = defaultdict(list)
     for rank, text in sorted(dumps.items()):
-        groups[tuple(map(_Frame._make, _FRAME.findall(text)))].append(rank)
+        groups[tuple(read_frames(text.splitlines()))].append(rank)
     if not any(groups):
         return ["no rank stands out: none shows its Python stack"]
-    working = [stack for stack in groups if not (stack and _COLLECTIVE.search(stack[0].file))]
+    working = [stack for stack in groups if not _is_waiting(stack)]
     largest = max(groups, key=lambda stack: len(groups[stack]))
     if len(dumps) == 1:
         verdict = f"{_ranks(list(dumps))} hangs"
@@ -53,8 +40,13 @@ def _ranks(ranks: list[int]) -> str:
     return f"rank{'s' if len(ranks) > 1 else ''} {', '.join(map(str, ranks))}"
 
 
-def _place(stack: tuple[_Frame, ...]) -> str:
+def _is_waiting(stack: _Stack) -> bool:
+    return activity_of([frame for frame, _ in stack]) in WAITING
+
+
+def _place(stack: _Stack) -> str:
     if not stack:
         return "no answer: stopped, or held in the kernel"
-    own = next((frame for frame in stack if not _LIBRARY.search(frame.file)), stack[0])
-    return f"in {stack[0]}" + ("" if own is stack[0] else f", called from {own}")
+    places = [f"{frame.function} ({frame.file}:{line})" for frame, line in stack]
+    own = next((at for at, (frame, _) in enumerate(stack) if not is_library(frame)), 0)
+    return f"in {places[0]}" + (f", called from {places[own]}" if own else "")

@@ -18,6 +18,8 @@ FRAME_CHARS_MAX: Final = 120
 _LIBRARY: Final = re.compile(r"/torch/|/outrider/(?:sdk|launcher)/|-packages/|/lib/python3|^<")
 #: DDP's all-reduce is awaited within the backward pass.
 _BACKWARD: Final = re.compile(r"/torch/autograd/")
+#: Activities in which a rank may be waiting for the others.
+WAITING: Final = frozenset({"collective", "gpu", "backward"})
 
 
 def stacks_data(stacks: Mapping[int, Sequence[str]]) -> SignalData:
@@ -40,26 +42,32 @@ def group_by_place(stacks: Mapping[int, Iterable[str]]) -> list[StackPlace]:
     ranks: dict[tuple[str, tuple[str, ...]], list[int]] = defaultdict(list)
     for rank, lines in sorted(stacks.items()):
         frames = read_frames(lines)
-        ranks[_activity([frame for frame, _ in frames]), _shown(frames)].append(rank)
+        ranks[activity_of([frame for frame, _ in frames]), _shown(frames)].append(rank)
     return [
         StackPlace(ranks=tuple(mine), activity=activity, frames=shown)
         for (activity, shown), mine in ranks.items()
     ]
 
 
-def _activity(frames: list[Frame]) -> str:
+def activity_of(frames: list[Frame]) -> str:
+    """Return what a rank's training thread does; `frames` begins with the innermost."""
     if not frames:
         return "silent"
     if _BACKWARD.search(frames[0].file):
         return "backward"
     activity, frame = thread_activity(Thread("", frozenset(), frames))
-    if activity == "collective" and frame != frames[0] and not _LIBRARY.search(frames[0].file):
+    if activity == "collective" and frame != frames[0] and not is_library(frames[0]):
         return "compute"  # the model's own code, which a pipeline has called
     return activity
 
 
+def is_library(frame: Frame) -> bool:
+    """Return whether a frame is outside the user's own code."""
+    return _LIBRARY.search(frame.file) is not None
+
+
 def _shown(frames: list[tuple[Frame, int]]) -> tuple[str, ...]:
-    own = [one for one in frames[1:] if not _LIBRARY.search(one[0].file)]
+    own = [(frame, line) for frame, line in frames[1:] if not is_library(frame)]
     return tuple(
         f"{frame.function} ({'/'.join(frame.file.split('/')[-2:])}:{line})"[:FRAME_CHARS_MAX]
         for frame, line in (*frames[:1], *own[:OWN_FRAMES])

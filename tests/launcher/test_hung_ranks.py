@@ -7,6 +7,8 @@ from outrider.launcher.step_pauses import StepPauses
 from tests.support.launchers import Start, end
 
 WAITS = '  File "/x/torch/autograd/graph.py", line 8 in _engine_run_backward\n'
+SAVES = '  File "/x/torch/distributed/checkpoint/filesystem.py", line 3 in _write_item\n'
+SYNCS = '  File "/x/torch/accelerator/__init__.py", line 8 in synchronize\n'
 SLEEPS = '  File "/job/train.py", line 5 in forward\n'
 READS = '  File "/job/train.py", line 9 in main\n'
 
@@ -17,7 +19,8 @@ READS = '  File "/job/train.py", line 9 in main\n'
         ((WAITS, SLEEPS), "the hang is in rank 1:"),
         (("", WAITS, WAITS), "the hang is in rank 0:"),
         ((READS, READS, SLEEPS), "the hang is probably in rank 2:"),
-        ((WAITS.replace("autograd/", "accelerator/"), SLEEPS), "the hang is in rank 1:"),
+        ((SYNCS, SLEEPS), "the hang is in rank 1:"),
+        ((SAVES, WAITS), "the hang is in rank 0:"),
         ((WAITS, WAITS), "no rank stands out"),
         ((READS, SLEEPS), "no rank stands out"),
         (("", ""), "no rank stands out"),
