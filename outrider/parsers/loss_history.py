@@ -42,6 +42,8 @@ _RATES: Final = ("train learning rate", "learning rate", "train lr", "lr")
 _NOT_TRAINING: Final = re.compile(r"\b(?:eval\w*|val|valid\w*|test|dev|scale|vs)\b")
 _TENSORBOARD_COLUMNS: Final = ["wall time", "step", "value"]
 _LOG_HISTORY: Final = re.compile(r'"log_history"\s*:\s*\[')
+#: A JSON object, which may stand below a few comments, titles or a fence of Markdown.
+_JSON_START: Final = re.compile(r"\{|(?:[^\n{]{0,400}\n){1,6}\{\s*\"")
 _STATE_STEPS: Final = re.compile(rb'"(?:global_step|max_steps)"\s*:\s*(\d{1,18})')
 #: An empty row, a rule, or a fence of Markdown.
 _DECORATION: Final = re.compile(r"^(?:[-=_,;\t ]++|```\w*)(?=\r?$)", re.MULTILINE)
@@ -79,7 +81,7 @@ def is_history(head: bytes) -> bool:
     if tensorboard_events.is_events(head):
         return True
     text = head.decode("utf-8-sig", "replace").lstrip()
-    if text.startswith("{"):
+    if _JSON_START.match(text):
         return _LOG_HISTORY.search(text) is not None
     text = _DECORATION.sub("", text).lstrip()
     lines = text.splitlines()
@@ -135,7 +137,7 @@ def read_histories(content: bytes, file: str) -> dict[str, list[Point]]:
             runs = {"": _from_events(content)}
         else:
             text = content.decode(encoding_of(content[:_HEAD_BYTES]) or "utf-8", "replace")
-            is_json = text.lstrip().startswith("{")
+            is_json = _JSON_START.match(text.lstrip()) is not None
             runs = {"": list(_from_state(text, file))} if is_json else _from_table(text, file)
     except RecursionError:
         raise InputError(TOO_DEEP, file=file) from None

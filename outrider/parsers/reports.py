@@ -77,6 +77,8 @@ _KNOWN_STATE: Final = re.compile(
 _CANCELLED_BY: Final = re.compile(r"(?<=CANCELLED) (?:by \S+|(?:by?)?\+)")
 #: Lines that may precede a table: the command, and the date that `sinfo -l` prints.
 _LINES_BEFORE_MAX: Final = 3
+#: Slurm's names of columns, as people write them again: `Job ID`, `exit_code`.
+_SPACED_NAME: Final = re.compile(r"\b(JOB|EXIT|NODE)[ _](ID|NAME|CODE|LIST)\b")
 #: What people put between the columns of `sinfo -o` and `sacct --delimiter`.
 _SEPARATOR: Final = re.compile(r"[|;,]")
 #: Columns that only describe nodes.
@@ -357,7 +359,8 @@ def _dcgm_results(test: dict[str, Any], lines: Iterator[int]) -> Iterator[Field]
 
 
 def _names(header: str) -> list[str]:
-    return _SEPARATOR.sub(" ", header.upper().replace('"', "")).split()
+    plain = _SPACED_NAME.sub(r"\1\2", header.upper().replace('"', ""))
+    return _SEPARATOR.sub(" ", plain).split()
 
 
 def _is_header(line: str) -> bool:
@@ -411,8 +414,9 @@ def _cells(header: str, ruler: str, line: str) -> dict[str, str]:
     """Return a row by the names of its columns. Only a reason and a state may contain blanks."""
     names = _names(header)
     if "|" in header:
-        return dict(zip(names, line.split("|"), strict=False))
-    if separator := _SEPARATOR.search(header):
+        cells = [cell.strip().strip('"') for cell in line.split("|")]
+        return dict(zip(names, cells, strict=False))
+    if separator := _SEPARATOR.search(header) or re.search("\t", header):
         # A list of nodes has commas in its brackets, and a reason at the end may have anything.
         most = len(names) - 1 if names[-1:] == ["REASON"] else 0
         cells = re.split(rf"{separator[0]}(?![\d,-]{{1,400}}\])", line, maxsplit=most)

@@ -462,7 +462,7 @@ class _JsonObjects:
     """Indented JSON: `dmesg --json`, `journalctl -o json-pretty`, events of CloudWatch."""
 
     _KEY: Final = re.compile(
-        rb'\s*"(?:' + b"|".join(re.escape(key.encode()) for key in _MESSAGES) + rb')": '
+        rb'\s*"(?:' + b"|".join(re.escape(key.encode()) for key in _MESSAGES) + rb')" ?: '
     )
 
     def __init__(self) -> None:

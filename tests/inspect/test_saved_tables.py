@@ -35,6 +35,33 @@ def test_accounting_may_have_quotes_and_a_last_separator(text: str) -> None:
     assert [one["fault"] for one in ask(text)[1]] == ["node.lost"]
 
 
+@pytest.mark.parametrize(
+    "text",
+    [
+        "JobID\tJobName\tState\tExitCode\n8\tmy run\tNODE_FAIL\t1:0\n",
+        '"JobID"|"State"|"ExitCode"\n"8"|"NODE_FAIL"|"1:0"\n',
+        "JobID| State| ExitCode\n8| NODE_FAIL| 1:0\n",
+        "Job Id|Job Name|State|Exit Code\n8|fit|NODE_FAIL|1:0\n",
+    ],
+)
+def test_accounting_keeps_its_job_in_any_spelling(text: str) -> None:
+    (found,) = ask(text)[1]
+    assert (found["fault"], found["subject"]["job"]) == ("node.lost", "8")
+
+
+@pytest.mark.parametrize("around", ["# run 7\n{}", "```json\n{}\n```\n"])
+def test_trainer_state_may_have_a_comment_or_a_fence(around: str) -> None:
+    history = [{"step": n, "loss": 3 - n / 200 if n < 200 else 6 + n % 3} for n in range(1, 300)]
+    state = json.dumps({"log_history": history}, indent=1)
+    assert [found["fault"] for found in ask(around.format(state))[1]] == ["job.loss_spike"]
+
+
+def test_pretty_journal_keeps_its_node() -> None:
+    record = {"_TRANSPORT": "kernel", "_HOSTNAME": "n7", "MESSAGE": XID}
+    (found,) = ask(json.dumps(record, indent="\t", separators=(",", " : ")) + "\n")[1]
+    assert found["subject"]["node"] == "n7"
+
+
 def test_losses_may_have_a_title_but_a_log_with_a_table_stays_a_log() -> None:
     table = "sep=;\n\nstep;loss\n1;2.0\n2;1.9\n"
     assert ask(table + "3;nan\n4;nan\n5;nan\n")[1][0]["fault"] == "job.loss_nan"
