@@ -1,8 +1,10 @@
 """Messages of logs and reports: what each means, and what to do about it.
 
 The entries are in `messages/*.toml`, one file for each family, and are read at the first use. The
-section `[catalogue.message]` of the configuration adds and changes entries. The first entry that
-fits a line counts: a site's new entries, then the files in the order of `_FILES`.
+section `[catalogue.message]` of the configuration adds and changes entries.
+
+A site's new entries come first. Within a file, the first entry that fits a line counts. If entries
+of several files fit, the most specific one does (`_specificity`), whatever the order of the files.
 """
 
 import re
@@ -26,7 +28,7 @@ Log = Literal["job", "kernel", "service", "report", "outcome"]
 #: `end`: the job has made its last step. `success`: it has also reached its goal.
 MessageRole = Literal["cause", "consequence", "progress", "end", "success", "harmless"]
 
-#: The files of each log. Those with specific messages come before those with general ones.
+#: The files of each log, in the order in which runbooks list their entries.
 _FILES: Final[dict[Log, tuple[str, ...]]] = {
     "job": (
         *("runs", "hardware", "ascend", "rocm", "nccl", "clusters"),
@@ -93,6 +95,8 @@ class Message(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=T
     """One entry. `MessageEntry` describes the fields that a site can set.
 
     Attributes:
+        file: the file of the catalogue that has it; empty for a site's new entry.
+        wins_over: entries of other files that may fit its lines too, and would be preferred.
         forms: kinds of records of `outrider.parsers`, of which the line must be one; an exception
             is `exception.KIND`. Such an entry needs no literals. `last_words` is a line that no
             parser knows, and after which the job ends without another reason.
@@ -112,6 +116,8 @@ class Message(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=T
 
     name: str
     log: Log = "job"
+    file: str = ""
+    wins_over: tuple[str, ...] = ()
     literals: tuple[str, ...] = ()
     pattern: str = ""
     forms: tuple[str, ...] = ()
@@ -198,7 +204,7 @@ class MessageMatch(NamedTuple):
 def _load(log: Log) -> dict[str, Message]:
     folder = Path(__file__).with_name("messages")
     return {
-        name: msgspec.convert({"name": name, "log": log, **entry}, Message)
+        name: msgspec.convert({"name": name, "log": log, "file": file, **entry}, Message)
         for file in _FILES[log]
         for name, entry in read_tables((folder / f"{file}.toml").read_text("utf-8")).items()
     }
@@ -224,6 +230,21 @@ def _match(message: Message, line: str) -> MessageMatch | None:
     return MessageMatch(message, parts)
 
 
+def _specificity(message: Message, line: str) -> tuple[object, ...]:
+    """Return a key by which the entry that says most about a line is the highest."""
+    literal_chars = max((len(text) for text in message.literals if text in line), default=0)
+    return (
+        not message.file,
+        message.file == "hardware",  # any other message may quote such an error
+        not message.is_catch_all,
+        bool(message.above),
+        not message.is_general,
+        message.role == "harmless",
+        literal_chars,
+        message.name,
+    )
+
+
 class MessageBook:
     """The catalogue of messages with a site's entries.
 
@@ -238,7 +259,7 @@ class MessageBook:
         self._remembered = lru_cache(_SHAPES_MAX)(self._candidates)
 
     def of(self, log: Log) -> tuple[Message, ...]:
-        """Return the entries of one log, in the order in which they are tried."""
+        """Return the entries of one log: the site's new ones, then those of each file."""
         if log not in self._logs:
             known = _load(log)
             new = [one for name, one in self._site.items() if one.log == log and name not in known]
@@ -266,7 +287,7 @@ class MessageBook:
     def find(
         self, log: Log, line: str, form: str = "", above: Callable[[], str] = str
     ) -> MessageMatch | None:
-        """Return the first entry that fits a line, or None.
+        """Return the entry that fits a line best, or None.
 
         Args:
             form: the kind of record that a parser has made of the line.
@@ -274,11 +295,18 @@ class MessageBook:
         """
         shape = line.translate(_NO_DIGITS)
         find = self._remembered if len(shape) <= _SHAPE_CHARS_MAX else self._candidates
+        by_file: dict[str, MessageMatch] = {}
         for message in find(log, shape, form):
-            found = _match(message, line)
+            found = None if message.file in by_file else _match(message, line)
             if found and (not message.above or _has_any(f"{above()}\n{line}", message.above)):
-                return found
-        return None
+                by_file[message.file] = found
+        if len(by_file) < 2:
+            return next(iter(by_file.values()), None)
+        beaten = {name for found in by_file.values() for name in found.message.wins_over}
+        return max(
+            by_file.values(),
+            key=lambda found: (found.message.name not in beaten, _specificity(found.message, line)),
+        )
 
     def _candidates(self, log: Log, shape: str, form: str) -> tuple[Message, ...]:
         """Return the entries that may fit a line, given without its digits."""

@@ -52,6 +52,23 @@ def test_entry_is_complete_and_matches_its_examples_alone(entry: Message) -> Non
         assert entry_of(text, entry) is not entry, text
 
 
+def test_order_of_the_files_decides_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
+    entries = {
+        log: tuple(sorted(MESSAGES.of(log), key=lambda entry: entry.file, reverse=True))
+        for log in ("job", "service")
+    }
+    backwards = MessageBook()
+    monkeypatch.setattr(backwards, "of", entries.get)
+    text = "\n".join(line for entry in MESSAGES.of("job") for line in entry.examples).encode()
+    assert Scanner(book=backwards).feed(text) == SCANNER.feed(text)
+
+
+def test_entry_wins_only_over_entries_of_other_files() -> None:
+    for entry in MESSAGES.entries():
+        for other in map(MESSAGES.named, entry.wins_over):
+            assert other is not None and other.file != entry.file, entry.name
+
+
 def test_files_are_read_as_tomllib_reads_them() -> None:
     for file in Path(message_files.__file__).with_name("messages").glob("*.toml"):
         text = file.read_text("utf-8")
