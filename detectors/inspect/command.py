@@ -41,6 +41,11 @@ _SKIPPED_SHOWN: Final = 5
 @click.option("--all", "show_all", is_flag=True, help="Show findings with response `ignore` too.")
 @click.option("--json", "as_json", is_flag=True, help="One JSON object per finding and line.")
 @click.option("--verbose", is_flag=True, help="Say why findings were dropped or ranked lower.")
+@click.option(
+    "--share",
+    is_flag=True,
+    help="Print an excerpt for a bug report, without hosts, users, paths and secrets.",
+)
 @history_options
 def inspect(
     files: tuple[Path, ...],
@@ -50,6 +55,7 @@ def inspect(
     show_all: bool,
     as_json: bool,
     verbose: bool,
+    share: bool,
     **of_history: Any,
 ) -> int:
     """Find incidents in logs, dumps, metrics pages, traces and Prometheus.
@@ -71,7 +77,10 @@ def inspect(
         spool = click.get_current_context().with_resource(Spool())
         inputs = open_inputs(files, kind, context, spool, track_opening)
         _print_skipped(inputs)
-        if inputs.by_kind.keys() <= {"query_range"}:
+        is_history = inputs.by_kind.keys() <= {"query_range"}
+        if share and (as_json or is_history):
+            raise InputError("--share is for logs and reports, and cannot be combined with --json")
+        if is_history:
             from detectors.inspect.history.trial import inspect_history
 
             return inspect_history(
@@ -91,7 +100,7 @@ def inspect(
             source.note = warn
         with reading_progress(inputs.sources) as progress:
             answer = answer_for(inputs, context, spool, progress)
-        return _print(answer, show_all=show_all, as_json=as_json)
+        return _print(answer, context, show_all=show_all, as_json=as_json, share=share)
     except (OutriderError, click.ClickException, click.Abort, BrokenPipeError):
         raise
     except OSError as error:
@@ -116,7 +125,7 @@ def _load_context(context_file: Path | None, config: Path | None, *, verbose: bo
     return replace(context, overrides=site.get(CatalogueSection), reading_limits=site_policy(site))
 
 
-def _print(answer: Answer, *, show_all: bool, as_json: bool) -> int:
+def _print(answer: Answer, context: Context, *, show_all: bool, as_json: bool, share: bool) -> int:
     """Print an answer, and return its exit status.
 
     Raises:
@@ -124,7 +133,11 @@ def _print(answer: Answer, *, show_all: bool, as_json: bool) -> int:
     """
     for failure in answer.failures:
         _print_message(failure)
-    if as_json:
+    if share:
+        from detectors.inspect.output.share import excerpt
+
+        click.echo("\n".join(map(on_one_line, excerpt(answer, context))))
+    elif as_json:
         for found in answer.shown(show_all=show_all):
             click.echo(json.dumps(found.to_json(), ensure_ascii=False))
     else:
