@@ -31,8 +31,8 @@ AUTOMATIC_HEARTBEATS_MAX: Final = 1e9
 AUTOMATIC_TOO_LONG: Final = (
     "is after 31 days or a billion heartbeats, too late in a trace with automatic signals"
 )
-#: Between two signals. A longer gap is a time in milliseconds among seconds.
-GAP_SECONDS_MAX: Final = 366 * 86_400.0
+#: Witnesses report every few seconds even while nothing happens, so idle time is not free.
+GAP_SECONDS_MAX: Final = 31 * 86_400.0
 
 
 class TraceSignal(
@@ -232,7 +232,9 @@ def read_signals(
         if signal.t > end:
             raise InputError(AUTOMATIC_TOO_LONG, file=file, line=number, key="t")
         if signal.t - last > GAP_SECONDS_MAX and last > -math.inf:
-            reason = "is more than a year after the line before: times are in seconds"
+            reason = (
+                "is more than 31 days after the line before: split the trace; times are seconds"
+            )
             raise InputError(reason, file=file, line=number, key="t")
         last = signal.t
         if signal.node not in nodes and signal.node and (same := spellings.find(signal.node)):
