@@ -237,6 +237,7 @@ def _specificity(message: Message, line: str) -> tuple[object, ...]:
         not message.file,
         message.file == "hardware",  # any other message may quote such an error
         not message.is_catch_all,
+        message.file in ("ascend", "rocm"),  # these vendors' libraries use CUDA's words too
         bool(message.above),
         not message.is_general,
         message.role == "harmless",

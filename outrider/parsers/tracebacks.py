@@ -49,7 +49,10 @@ _EXCERPT_FRAMES: Final = (
 #: The line of an excerpt that was running.
 _MARKED: Final = re.compile(r"(?:^-{1,6}>|❱) {1,4}(?P<line>\d{1,7})[ │]+(?P<code>[^│]+)")
 #: A block without any of these texts has no traceback.
-_SIGNS: Final = ("Traceback (most", 'File "', "File \u201c", "Cell In", "<ipython-input")
+_SIGNS: Final = (
+    *("Traceback (most", 'File "', "File \u201c"),
+    *("Cell In", "<ipython-input", "---> ", "\u2771"),
+)
 
 #: A class with its module or in camel case: another process may print `Note: ..` in between.
 _EXCEPTION: Final = re.compile(
@@ -118,7 +121,7 @@ class Traceback:
     Attributes:
         lines: the numbers of its lines.
         is_handled: Python or a library has printed it, and the process has continued.
-        is_ignored: Python says that it has ignored it, and it is no save at exit.
+        ignored_lines: those that Python says it has ignored, unless they are of a save at exit.
         mentions_save: one of its lines has a word for saving a checkpoint.
     """
 
@@ -127,7 +130,7 @@ class Traceback:
     exceptions: list[RaisedException] = field(default_factory=list)
     has_header: bool = False
     is_handled: bool = False
-    is_ignored: bool = False
+    ignored_lines: list[int] = field(default_factory=list)
     mentions_save: bool = False
 
 
@@ -294,11 +297,19 @@ class _Reader:
         text = "\n".join(self._text)
         self.traceback.mentions_save = _SAVES.search(text) is not None
         self.traceback.is_handled = self._is_handled(text)
+        self.traceback.ignored_lines = self._ignored_lines(text)
+        return self.traceback
+
+    def _ignored_lines(self, text: str) -> list[int]:
         heading = self._text[0]
         is_save_at_exit = "atexit" in heading and _SAVES.search(heading) is not None
-        is_ignored = _IGNORED_HEADING in heading and not is_save_at_exit
-        self.traceback.is_ignored = is_ignored and self.traceback.is_handled
-        return self.traceback
+        if _IGNORED_HEADING not in heading or is_save_at_exit:
+            return []
+        if self.traceback.is_handled:
+            return self.traceback.lines
+        # It is mixed with another traceback. What began first mostly ends first.
+        ends = [raised.lines[-1] for raised in self.traceback.exceptions if raised.type]
+        return ends[: min(text.count(_IGNORED_HEADING), len(ends) - 1)]
 
     def _is_handled(self, text: str) -> bool:
         """Return whether each chain comes from an exit handler, a destructor or a logger."""

@@ -793,9 +793,7 @@ def _read(source: Source, year: int, log: TrainingLog) -> Iterator[LogRecord]:
             for raised in traceback.exceptions
             for offset in raised.lines
         }
-        ignored = {
-            offset for traceback in tracebacks if traceback.is_ignored for offset in traceback.lines
-        }
+        ignored = {offset for traceback in tracebacks for offset in traceback.ignored_lines}
         before = block
         records = with_epoch_headings(block, outline, records)
         for offset, record in with_headings(block, outline, records):
