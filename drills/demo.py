@@ -1,7 +1,8 @@
 """`outrider up --demo`: an emulated fleet of 200 nodes, whose faults real witnesses find.
 
 `prepare` writes the configuration of the site; `serve` emulates everything outside Outrider:
-heartbeats, training steps, a fault now and then, and the scheduler that restarts the jobs.
+heartbeats, training steps, the agents' metrics, a fault now and then, and the scheduler that
+restarts the jobs.
 """
 
 import asyncio
@@ -13,19 +14,23 @@ import signal
 import time
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
 from aiohttp import web
+from msgspec.structs import replace
 
 from alerts.targets.webhook import WebhookVerificationError, verify
 from alerts.webhook_schema import Data, read_message
 from detectors.witness.chart_data import ROWS_MAX
+from drills.demo_metrics import GPUS, EmulatedAgent, node_address, serving
 from drills.demo_past import TEAMS, write_past
 from drills.harness.ports import free_port
 from drills.harness.processes import DrillError
 from drills.harness.settings import free_members, node_settings, watch_settings, webhook_settings
 from drills.harness.site_client import SiteClient, receiving
+from outrider.config.agent import AgentSection
 from outrider.config.alerts import AlertsConfig
 from outrider.config.fleet import FleetSection
 from outrider.config.security import SecuritySection
@@ -39,7 +44,6 @@ from outrider.signals import Signal, encode_batch
 
 NODES: Final = 200
 NODES_A_RACK: Final = 8
-GPUS: Final = 8
 SPARES: Final = 8
 #: Job -> number of nodes and seconds of a step.
 JOBS: Final = {"llm-70b": (96, 4.2), "moe-8x22b": (48, 2.9), "vision": (24, 1.3), "eval": (8, 0.9)}
@@ -49,6 +53,8 @@ SLOW_NODE: Final = 6
 READ_SECONDS: Final = 10
 #: The same for its error counts.
 COUNT_SECONDS: Final = 60
+#: A job takes a periodic snapshot after so many steps.
+SNAPSHOT_STEPS: Final = 10
 #: The first fault, and the time between two, seconds.
 FIRST_FAULT_SECONDS: Final = 15.0
 FAULT_SECONDS: Final = (20.0, 60.0)
@@ -77,7 +83,7 @@ def prepare(folder: Path) -> Path:
     nodes = "".join(
         node_settings(
             f"gpu-{index:03}",
-            address="127.0.0.1",
+            address=node_address(index),
             gpus=GPUS,
             rack=f"r{index // NODES_A_RACK + 1:02}",
             nics={"mlx5_0": f"leaf-{index // 32 + 1}"},
@@ -90,6 +96,8 @@ def prepare(folder: Path) -> Path:
     path.write_text(
         f"# Written by `outrider up --demo`: an emulated fleet.\n"
         f'[site]\nname = "demo"\nmode = "act"\n\n{POLICY}\n{TEAMS}\n'
+        f'[agent]\nmetrics_address = "node"\nmetrics_port = {free_port()}\n'
+        f"[alerts]\nmetrics_port = {free_port()}\n"
         f"[fleet]\nspares = [{spares}]\n{nodes}\n"
         f"{watch_settings(folder, free_members(3), own_credentials=True)}\n{target}",
         encoding="utf-8",
@@ -123,14 +131,31 @@ class DemoFleet:
     jobs: dict[str, DemoJob] = field(default_factory=dict)
     silent: set[str] = field(default_factory=set)
     out: dict[str, float] = field(default_factory=dict)  # node -> when its repair is done
+    agents: dict[str, EmulatedAgent] = field(default_factory=dict)
     pending: list[Signal] = field(default_factory=list)
     numbers: Iterator[int] = field(default_factory=lambda: itertools.count(1))
 
     def __post_init__(self) -> None:
         names = [node.node for node in self.config.get(FleetSection).nodes]
+        for number, node in enumerate(names):
+            self.agents[node] = EmulatedAgent(node, number, partial(self._is_busy, node))
         for job, (count, seconds) in JOBS.items():
             self.jobs[job] = DemoJob(job, names[:count], seconds, step=self.chance.randrange(9000))
             names = names[count:]
+
+    def _is_busy(self, node: str) -> bool:
+        return any(node in job.nodes and not job.stands for job in self.jobs.values())
+
+    def _tell_agents(self, job: DemoJob, kind: str, value: int | str, **data: Any) -> None:
+        """Let the agents of a job's nodes hear the same of each of their ranks."""
+        data["attempt"] = job.attempt
+        signal = Signal(t=time.monotonic(), kind=kind, job=job.name, value=value, data=data)
+        for rank in range(len(job.nodes) * GPUS):
+            self.agents[job.nodes[rank // GPUS]].jobs.observe(replace(signal, rank=rank))
+
+    def _snapshot(self, job: DemoJob, cause: str) -> None:
+        for state in ("begin", "staged", "committed"):
+            self._tell_agents(job, "snapshot", job.step, state=state, cause=cause, seconds=0.4)
 
     # --- signals ---
 
@@ -161,6 +186,23 @@ class DemoFleet:
                 "loss": "NaN" if job.loss_is_nan else round(loss, 4),
             }
             self.emit("step", job=job.name, value=job.step, data=data)
+            self._tell_agents(
+                job,
+                "step",
+                job.step,
+                step_s=seconds,
+                data_s=0.03 * seconds,
+                compute_s=0.72 * seconds,
+                wait_s=0.25 * seconds,
+                loss=math.nan if job.loss_is_nan else loss,
+                reference_loss=1.6 + 6 * math.exp(-job.step / 2500),
+                grad_norm=self.chance.uniform(0.8, 1.1),
+                lr=3e-4,
+                tokens=8192,
+                unchanged=0,
+            )
+            if job.step % SNAPSHOT_STEPS == 0:
+                self._snapshot(job, "periodic")
             # Enough ranks report to fill the console's heat map. One node is a little slow.
             ranks = len(job.nodes) * GPUS
             for rank in range(0, ranks, math.ceil(ranks / ROWS_MAX)):
@@ -230,6 +272,8 @@ class DemoFleet:
         pci = f"0000:{0x1B + 16 * gpu:02x}:00"
         text = f"NVRM: Xid (PCI:{pci}): 79, GPU has fallen off the bus."
         self.emit("xid", node=node, gpu=gpu, pci=pci, value=79, text=text)
+        self.agents[node].xids[pci, 79] += 1
+        self.agents[node].lost_gpus.add(gpu)
         job.stands = True
         return f"GPU {gpu} of {node} falls off the bus"
 
@@ -237,6 +281,7 @@ class DemoFleet:
         rank = self._rank(job, node, gpu)
         data = {"attempt": job.attempt}
         self.emit("process_exit", node=node, job=job.name, rank=rank, value=-9, data=data)
+        self.agents[node].jobs.observe(self.pending[-1])
         job.stands = True
         return f"rank {rank} of {job.name} is killed"
 
@@ -254,6 +299,7 @@ class DemoFleet:
         pci = f"0000:{0x1B + 16 * gpu:02x}:00"
         text = f"NVRM: Xid (PCI:{pci}): 63, Row Remapper: New row marked for remapping"
         self.emit("xid", node=node, gpu=gpu, pci=pci, value=63, text=text)
+        self.agents[node].xids[pci, 63] += 1
         return f"GPU {gpu} of {node} marks a memory row for remapping"
 
     def _spoil_loss(self, job: DemoJob, _node: str, _gpu: int) -> str:
@@ -280,6 +326,7 @@ class DemoFleet:
             job = self.jobs[order.job]
             data = {"state": "committed", "fence": order.fence, "attempt": job.attempt}
             self.emit("snapshot", job=job.name, value=job.step, data=data)
+            self._snapshot(job, "emergency")
         elif kind in ("node.quarantine.requested", "node.drain.requested") and order.node:
             self.out[order.node] = time.monotonic() + REPAIR_SECONDS
         elif kind == "job.restart.requested" and order.job in self.jobs:
@@ -292,6 +339,7 @@ class DemoFleet:
                     job.nodes[place] = item.to or self._free_node() or item.from_
             job.stands = True
             job.attempt += 1
+            self._tell_agents(job, "phase", "init")
             await asyncio.sleep(START_SECONDS)
             self.describe(job)
             job.stands = job.loss_is_nan = False
@@ -309,6 +357,7 @@ class DemoFleet:
         for node in done:
             del self.out[node]
             self.silent.discard(node)
+            self.agents[node].repair()
         return done
 
 
@@ -321,6 +370,7 @@ class DemoServices:
         self._security = config.get(SecuritySection)
         self._target = config.get(AlertsConfig).targets[0]
         self._nodes = [node.node for node in config.get(FleetSection).nodes]
+        self._metrics_port = config.get(AgentSection).metrics_port
         self._sequence = itertools.count(1)
         self._is_heard = asyncio.Event()
         self._tasks: set[asyncio.Task[None]] = set()
@@ -329,7 +379,9 @@ class DemoServices:
         """Emulate until cancelled."""
         port = int(self._target.url.rstrip("/").rpartition(":")[2])
         self._client = SiteClient(self._members, self._security.operator_tokens()[0])
-        async with self._client, receiving(self._receive, port=port):
+        fleet = self._fleet
+        pages = serving([*fleet.agents.values()], self._metrics_port, fleet.silent.__contains__)
+        async with self._client, receiving(self._receive, port=port), pages:
             for job in self._fleet.jobs.values():
                 self._fleet.describe(job)
             self._fleet.report_collectors(self._nodes)

@@ -42,6 +42,7 @@ SITES = {
     "test_console_site_real.py",
     "test_drill_real.py",
     "test_fault_to_repair_real.py",
+    "test_grafana_demo.py",
     "test_grafana_live.py",
     "test_job_under_the_agent.py",
     "test_large_job.py",
