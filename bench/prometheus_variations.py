@@ -44,6 +44,7 @@ def main() -> int:
                 if problems := variation.problems(history):
                     wrong += 1
                     print(variation, *problems, sep="\n    ", flush=True)
+        print(f"{first + len(batch)} done, {wrong} wrong", file=sys.stderr, flush=True)
     print(f"{wrong} of {len(seeds)} variations are wrong on {options.store}")
     print(f"{found} of {planted} faults were found")
     return int(bool(wrong))

@@ -267,7 +267,9 @@ class PrometheusWatch:
                     news.add(target)
                 for name in self._names.nodes_of(target):
                     targets[name].add(target)
-                    expected[name][screen.metric.channel.exporter].add(screen.metric.name.lower())
+                    metrics = expected[name][screen.metric.channel.exporter]
+                    if screen.marks != "any":  # some of those look back further than a reading
+                        metrics.add(screen.metric.name.lower())
             names = (name for target in sorted(news) for name in self._names.nodes_of(target))
             marked.update(dict.fromkeys(name for name in names if name in self._fleet))
         for name, node in self._nodes.items():

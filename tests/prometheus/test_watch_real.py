@@ -1,6 +1,7 @@
 """Witnesses watch nodes without agents through a real Prometheus."""
 
 import asyncio
+import itertools
 import json
 import shutil
 import time
@@ -18,7 +19,8 @@ from detectors.replay.runner import Replay
 from detectors.witness.prometheus_watch import PrometheusWatch
 from detectors.witness.service import Witness
 from drills.harness.settings import free_members, make_secrets, watch_settings
-from drills.prometheus_history.site import HOUR, Site, prometheus
+from drills.prometheus_history.site import GAUGES, HOUR, Site, prometheus
+from drills.prometheus_history.stores import prometheus_with
 from outrider.config.policy import Policy
 from outrider.config.prometheus import PrometheusSection
 from outrider.config.site import read_config
@@ -172,6 +174,30 @@ async def test_a_store_without_new_samples_is_blindness_and_heals_nothing(
         site.clock.advance(end + 300 - site.clock.wall())
         await site.read(2)
     assert site.still_open() == ["gpu.row_remap_failed"]
+
+
+@pytest.mark.usefixtures("store_url")
+async def test_a_frozen_exporter_and_two_machines_of_one_name_are_blind_spots(
+    tmp_path: Path,
+) -> None:
+    site = Site(4, days=0.1, step=60, end=1_772_582_400, gpus=2)
+    frozen, first, second, _ = site.machines
+    second.name = first.name
+    for gauge, gpu in itertools.product(GAUGES, range(2)):
+        frozen.set(gauge, gpu, site.start + HOUR, site.end, 0 if "REASONS" in gauge else 70)
+    rows = [
+        (labels | {"cluster": "b" if machine is second else "a"}, values)
+        for machine in site.machines
+        for labels, values in site.courses(machine)
+    ]
+    names = (frozen.name, first.name, "gpu-0003")
+    with prometheus_with(tmp_path, site.times, rows) as url:
+        async with watching(url, site.start + HOUR, *(Node(node=x) for x in names)) as watched:
+            await watched.read(8)
+            blind = [[x.reason for x in watched.watch.gaps(name) if x.is_blind] for name in names]
+    assert "frozen" in blind[0][0]
+    assert "differ in the label cluster (a, b)" in blind[1][0]
+    assert (blind[2], list(watched.watch.agentless), watched.decisions) == ([], ["gpu-0003"], [])
 
 
 async def test_a_node_with_an_agent_is_left_to_it(past_site: Site, store_url: str) -> None:

@@ -290,3 +290,19 @@ def test_a_witness_with_the_nodes_key_alone_needs_no_shared_secret(tmp_path: Pat
     checked = CheckedNode(read_config(tmp_path / "site.toml"), None, None)
     results = [*doctor.check_secrets(checked), *doctor.check_identity(checked)]
     assert [one.state for one in results] == ["ok", "ok"]
+
+
+@pytest.mark.real
+@pytest.mark.parametrize(("has_log", "failures"), [(True, 0), (False, 1)])
+def test_a_node_whose_agent_would_see_no_kernel_log_fails(
+    tmp_path: Path, has_log: bool, failures: int
+) -> None:
+    if has_log:
+        (tmp_path / "kmsg").touch()
+    (tmp_path / "site.toml").write_text(
+        '[[fleet.nodes]]\nnode = "n1"\n[collectors]\nkmsg_path = "kmsg"\njournalctl = ""\n'
+    )
+    config = read_config(tmp_path / "site.toml")
+    checked = CheckedNode(config, config.get(FleetSection).nodes[0], "n1")
+    failed = [one.text for one in doctor.check_collectors(checked) if one.state == "fail"]
+    assert [text.startswith("blind: kernel log") for text in failed] == [True] * failures
