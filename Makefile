@@ -29,7 +29,7 @@ test-pure: env-dev
 # The detection rules alone, live and in `inspect`, with few random examples: for while you edit them.
 # Left out: the command line, wrapped logs, and the comparison of live witnesses with `inspect`.
 # Two halves of the same length side by side: workers of one run would each import everything.
-NOT_CORE := test_command test_wrapped_kernel_logs test_same_answer_live test_short_excerpts
+NOT_CORE := test_command input/test_wrapped_kernel_logs test_same_answer_live test_short_excerpts
 CORE_TESTS = OUTRIDER_TEST_EXAMPLES=few $(BIN)/python -m pytest -m "not real" -p no:cacheprovider
 test-core: env-dev
 	@$(MAKE) --no-print-directory --output-sync --keep-going -j 2 test-core-live test-core-recorded

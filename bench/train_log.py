@@ -16,8 +16,8 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from detectors.inspect.context import Context
-from detectors.inspect.kinds import analyzer_of
-from detectors.inspect.sources import Source
+from detectors.inspect.input.kinds import analyzer_of
+from detectors.inspect.input.sources import Source
 
 
 def mixed(lines: int, seed: int = 1) -> Iterator[str]:

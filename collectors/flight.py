@@ -4,7 +4,7 @@ A rank writes its dump to a file when a collective times out, and when a byte ar
 The collector sends that byte when a job stands. It finds pipe and file by the rank's environment,
 else by `flight_pipe` and `flight_dir`. Faults: `job.hang`, `job.desync`. Cost: the status of one
 file for each rank and second. Privileges: to read the files and write to the pipes. Source:
-PyTorch's flight recorder; `outrider/parsers/flight.py` reads the pickles without executing
+PyTorch's flight recorder; `outrider/parsers/dumps/flight.py` reads the pickles without executing
 anything.
 """
 
@@ -32,8 +32,8 @@ from collectors.runtime.types import (
     Readings,
 )
 from outrider.errors import InputError
-from outrider.parsers.flight import RankDump, make_dump, read_json, read_pickle
-from outrider.parsers.flight_progress import summarize
+from outrider.parsers.dumps.flight import RankDump, make_dump, read_json, read_pickle
+from outrider.parsers.dumps.flight_progress import summarize
 from outrider.rank_environment import DUMP_FILES, DUMP_PIPE
 from outrider.signals import Signal
 from outrider.system.safe_paths import open_users_file, open_users_pipe

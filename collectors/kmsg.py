@@ -37,7 +37,7 @@ from collectors.runtime.types import (
     Readings,
 )
 from outrider.catalogue.codes import messages_of
-from outrider.parsers.kernel_log import KernelLog
+from outrider.parsers.kernel.kernel_log import KernelLog
 from outrider.protocol.wire import UNREADABLE
 from outrider.signals import Signal
 

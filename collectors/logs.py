@@ -4,7 +4,7 @@ Follows the files that the configuration names by glob; `{job}` and `{rank}` mat
 path. JSON lines with a step number count as steps. Files of a container runtime are read as well.
 Faults: `job.*`, and `nic.*` from failed completions and lost peers. Cost: the size of each file,
 every second. Privileges: to read the files. Source: `outrider/parsers/train_log*.py`,
-`outrider/parsers/nccl.py`.
+`outrider/parsers/training/nccl_rules.py`.
 """
 
 import json
@@ -35,13 +35,13 @@ from collectors.runtime.types import (
 )
 from outrider.catalogue.codes import messages_of
 from outrider.config.collectors import CollectorsSection, LogEntry
-from outrider.parsers.job_messages import error_signal
-from outrider.parsers.last_words import LastWords
-from outrider.parsers.loss_names import is_among_moving_targets
-from outrider.parsers.own_reasons import with_own_reasons
-from outrider.parsers.prefixes import YEAR_UNKNOWN
-from outrider.parsers.train_log import Scanner, to_signal
-from outrider.parsers.wrappers import Unwrapper
+from outrider.parsers.text.prefixes import YEAR_UNKNOWN
+from outrider.parsers.text.wrappers import Unwrapper
+from outrider.parsers.training.job_messages import error_signal
+from outrider.parsers.training.loss_names import is_among_moving_targets
+from outrider.parsers.training.multiline_errors import with_own_reasons
+from outrider.parsers.training.scanner import Scanner, to_signal
+from outrider.parsers.training.trailing_errors import LastWords
 from outrider.protocol.wire import UNREADABLE
 from outrider.signals import Signal, as_figure
 from outrider.system.safe_paths import open_users_file

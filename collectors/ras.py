@@ -3,9 +3,9 @@
 Asked when a job is suspected to hang, never periodically: each request costs the job a small
 collective over RAS's own ring. Only the node of rank 0 asks (if that node is lost, the cause of the
 hang is known), and a rank counts as behind only if two answers agree. The address is that of
-`NCCL_RAS_ADDR` in the rank's environment, if it is on loopback, else `ras_address`.
-Faults: `job.hang`, `job.desync`. Privileges: to read the rank's environment. Source: NCCL's
-documentation of RAS and its protocol version 2 (text; JSON from 2.28.7); `outrider/parsers/ras.py`.
+`NCCL_RAS_ADDR` in the rank's environment, if it is on loopback, else `ras_address`. Faults:
+`job.hang`, `job.desync`. Privileges: to read the rank's environment. Source: NCCL's documentation
+of RAS and its protocol version 2 (text; JSON from 2.28.7); `outrider/parsers/tools/ras.py`.
 """
 
 import contextlib
@@ -28,7 +28,7 @@ from collectors.runtime.types import (
     RankUpdate,
     Readings,
 )
-from outrider.parsers.ras import RasPoll, RasRank, parse_ras
+from outrider.parsers.tools.ras import RasPoll, RasRank, parse_ras
 from outrider.rank_environment import RAS_ADDRESS
 from outrider.signals import Signal, SignalData
 

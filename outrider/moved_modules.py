@@ -41,6 +41,24 @@ _MOVES: Final = {
     ("drills.drill", "drills.harness"): "processes",
     ("drills.drill", "drills.harness.training"): "cluster nodes records scheduler site",
     ("drills.drill.campaign", "drills.harness.training"): "monitoring",
+    ("outrider.parsers", "outrider.parsers.text"): (
+        "host_outputs kernel_log_prefix line_filter mentions prefixes shell_reports wrappers"
+    ),
+    ("outrider.parsers", "outrider.parsers.kernel"): (
+        "host_kernel_messages host_reports kernel_log sxid xid"
+    ),
+    ("outrider.parsers", "outrider.parsers.tools"): ("ras reports rocm_smi tool_outputs"),
+    ("outrider.parsers", "outrider.parsers.dumps"): ("flight stack_activity stack_places stacks"),
+    ("outrider.parsers", "outrider.parsers.training"): (
+        "job_messages loss_history loss_names survived_errors tensorboard_events"
+    ),
+    ("detectors.inspect", "detectors.inspect.input"): ("kinds sources unknown_lines unread"),
+    ("detectors.inspect", "detectors.inspect.kernel"): (
+        "address_ranges nvlink_echoes oops_traces program_xids unused_links"
+    ),
+    ("detectors.inspect", "detectors.inspect.reports"): ("burn_in captures"),
+    ("detectors.inspect", "detectors.inspect.output"): ("terminal_text"),
+    ("detectors.inspect", "detectors.inspect.train_log"): ("loss_history"),
 }
 #: Name in a release -> present name.
 MOVED: Final = {
@@ -50,6 +68,28 @@ MOVED: Final = {
 } | {
     "detectors.core.consequences": "detectors.core.causality",
     "outrider.integrations.lightning_callbacks": "outrider.integrations.lightning_checkpoints",
+    "outrider.parsers.train_log_rule": "outrider.parsers.text.rules",
+    "outrider.parsers.train_log": "outrider.parsers.training.scanner",
+    "outrider.parsers.train_log_errors": "outrider.parsers.training.error_rules",
+    "outrider.parsers.train_log_job_end": "outrider.parsers.training.scheduler_rules",
+    "outrider.parsers.train_log_launchers": "outrider.parsers.training.launcher_rules",
+    "outrider.parsers.train_log_progress": "outrider.parsers.training.progress_rules",
+    "outrider.parsers.train_log_torch": "outrider.parsers.training.torch_rules",
+    "outrider.parsers.nccl": "outrider.parsers.training.nccl_rules",
+    "outrider.parsers.last_words": "outrider.parsers.training.trailing_errors",
+    "outrider.parsers.own_reasons": "outrider.parsers.training.multiline_errors",
+    "detectors.inspect.mixed": "detectors.inspect.input.mixed_kinds",
+    "detectors.inspect.results": "detectors.inspect.input.result_lines",
+    "detectors.inspect.kmsg": "detectors.inspect.kernel.analysis",
+    "detectors.inspect.gpu_reports": "detectors.inspect.kernel.gpu_faults",
+    "detectors.inspect.kernel_advice": "detectors.inspect.kernel.advice",
+    "detectors.inspect.kernel_lines": "detectors.inspect.kernel.embedded_lines",
+    "detectors.inspect.kernel_signs": "detectors.inspect.kernel.warning_signs",
+    "detectors.inspect.unknown_kernel_lines": "detectors.inspect.kernel.unknown_lines",
+    "detectors.inspect.report": "detectors.inspect.reports.analysis",
+    "detectors.inspect.report_machines": "detectors.inspect.reports.machines",
+    "detectors.inspect.train_log.last_words": "detectors.inspect.train_log.trailing_errors",
+    "detectors.inspect.train_log.setbacks": "detectors.inspect.train_log.loss_regressions",
     "drills.cluster": "drills.harness",
     "drills.drill.slurm": "drills.harness.training.slurm_scheduler",
     "drills.drill.campaign.cluster": "drills.harness.training.campaign_cluster",

@@ -386,7 +386,7 @@ class RecoveryAction(msgspec.Struct, gc=False):
 
 
 class XidPayload(GpuPayload):
-    """Fields of an Xid or SXid, as `outrider.parsers.xid` reads them from the driver's line.
+    """Fields of an Xid or SXid, as `outrider.parsers.kernel.xid` reads them from the driver's line.
 
     `may_be_old`: it seems new only because its series was missing from a store before.
     """
@@ -537,7 +537,7 @@ class PortCountersPayload(Payload):
 
 
 class KernelPayload(GpuPayload):
-    """Fields of an `event` of the kernel log, as `outrider.parsers.kernel_log` reads them.
+    """Fields of an `event` of the kernel log, as `outrider.parsers.kernel.kernel_log` reads them.
 
     Attributes:
         seconds: for how long a CPU was stuck or a task blocked.

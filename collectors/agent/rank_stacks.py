@@ -67,7 +67,7 @@ class StackSampler:
         self._loop.call_later(SIGNAL_SECONDS if silent else 0.0, lambda: self._send(asked, began))
 
     def _send(self, asked: dict[RankIdentity, Connection], began: float) -> None:
-        from outrider.parsers.stack_places import stacks_data  # most agents never need it
+        from outrider.parsers.dumps.stack_places import stacks_data  # most agents never need it
 
         first = next(iter(asked))
         self._asking.discard(first.job)

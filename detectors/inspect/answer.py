@@ -4,9 +4,9 @@ from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from detectors.inspect.findings import Finding, strongest_first
-from detectors.inspect.kinds import doubt, program_report
-from detectors.inspect.program_xids import is_open_gpu_error
-from detectors.inspect.sources import Source
+from detectors.inspect.input.kinds import doubt, program_report
+from detectors.inspect.input.sources import Source
+from detectors.inspect.kernel.program_xids import is_open_gpu_error
 from outrider.errors import InputError
 
 

@@ -7,9 +7,9 @@ from typing import NamedTuple
 
 from detectors.inspect.context import Context
 from detectors.inspect.findings import Finding
-from detectors.inspect.kinds import Analyzer
-from detectors.inspect.sources import Source
-from detectors.inspect.unread import Unread
+from detectors.inspect.input.kinds import Analyzer
+from detectors.inspect.input.sources import Source
+from detectors.inspect.input.unread import Unread
 from outrider.errors import OutriderError
 
 

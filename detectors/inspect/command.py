@@ -11,12 +11,12 @@ from detectors.inspect.answer import Answer
 from detectors.inspect.bugs import describe_bug
 from detectors.inspect.context import Context, load_context
 from detectors.inspect.history.options import HistoryOptions, history_options
+from detectors.inspect.input.kinds import KINDS
 from detectors.inspect.input.opening import Inputs, open_inputs
 from detectors.inspect.input.spool import Spool
-from detectors.inspect.kinds import KINDS
 from detectors.inspect.output.progress import reading_progress, track_opening
+from detectors.inspect.output.terminal_text import print_answer
 from detectors.inspect.pipeline import answer_for
-from detectors.inspect.terminal_text import print_answer
 from outrider.cli.options import config_option
 from outrider.cli.warnings import warn
 from outrider.errors import InputError, OutriderError

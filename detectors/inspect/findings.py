@@ -14,7 +14,7 @@ from outrider.protocol.wire import JsonObject
 from outrider.signals import Subject
 
 if TYPE_CHECKING:
-    from outrider.parsers.tracebacks import TracebackFrame
+    from outrider.parsers.training.tracebacks import TracebackFrame
 
 State = Literal["open", "resolved"]
 

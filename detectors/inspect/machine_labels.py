@@ -7,9 +7,9 @@ from collections.abc import Iterable, Sequence
 from functools import lru_cache
 from typing import Final, NamedTuple
 
-from detectors.inspect.sources import Source
+from detectors.inspect.input.sources import Source
 from outrider.host_names import HostNames
-from outrider.parsers.kernel_log_prefix import begins_as_kernel_message, is_kernel_log
+from outrider.parsers.text.kernel_log_prefix import begins_as_kernel_message, is_kernel_log
 
 #: A shell's prompt with its command, what `head` and `tail` print above each file, or a title
 #: that ends in a numbered name, such as `=== gpu1 ===` or `On node 2:`; or the title of a report.

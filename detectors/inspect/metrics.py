@@ -8,11 +8,11 @@ from detectors.core.collective_waits import GpuLoad, gpu_load, is_waiting
 from detectors.core.rules.network.port_counters import LOSSES_PER_SECOND, TOGETHER_MIN
 from detectors.inspect.context import Context
 from detectors.inspect.findings import Finding, finding, part_finding
+from detectors.inspect.input.sources import Source
 from detectors.inspect.metrics_signals import gpu_signal, gpu_signals, signals
 from detectors.inspect.metrics_table import Device, Table, read_table
 from detectors.inspect.replayed import Recording
-from detectors.inspect.report import Reported, by_subject
-from detectors.inspect.sources import Source
+from detectors.inspect.reports.analysis import Reported, by_subject
 from outrider.catalogue import FAULTS, Culprit
 from outrider.catalogue.codes import CodeBook, read_code
 from outrider.parsers.dcgm import HEALTH_STATUS

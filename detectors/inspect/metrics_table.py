@@ -17,13 +17,13 @@ from typing import Final
 
 from detectors.inspect.context import Context, normal_pci
 from detectors.inspect.findings import EvidenceLine
+from detectors.inspect.input.sources import Source
 from detectors.inspect.machine_labels import NO_NAMES, Spellings, file_names, listed
-from detectors.inspect.sources import Source
 from detectors.prometheus.network_devices import PROPERTIES
 from outrider.errors import InputError
 from outrider.parsers import dcgm, ports
 from outrider.parsers.exposition import BadSampleError, ExpositionReader, Sample
-from outrider.parsers.host_outputs import host_lines
+from outrider.parsers.text.host_outputs import host_lines
 
 #: Points kept of one series: a day of scrapes each half minute. Growth is summed before points are
 #: dropped.

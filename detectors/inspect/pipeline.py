@@ -3,12 +3,12 @@
 from detectors.inspect.answer import Answer, Batch, JobOutcome, Verdict
 from detectors.inspect.bugs import analyze_despite_bugs
 from detectors.inspect.context import Context
+from detectors.inspect.input.kinds import KINDS, analyzer_of
+from detectors.inspect.input.mixed_kinds import OtherLines
 from detectors.inspect.input.opening import Inputs
+from detectors.inspect.input.sources import Progress
 from detectors.inspect.input.spool import Spool
-from detectors.inspect.kinds import KINDS, analyzer_of
-from detectors.inspect.mixed import OtherLines
-from detectors.inspect.sources import Progress
-from detectors.inspect.unread import LineSample
+from detectors.inspect.input.unread import LineSample
 from detectors.inspect.verdict import judge
 from outrider.errors import InputError
 

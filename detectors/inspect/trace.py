@@ -8,8 +8,8 @@ import msgspec
 
 from detectors.inspect.context import Context, Part
 from detectors.inspect.findings import EvidenceLine, Finding, FindingData, XidMark, finding
+from detectors.inspect.input.sources import Source
 from detectors.inspect.replayed import is_finding
-from detectors.inspect.sources import Source
 from detectors.replay.runner import Replay
 from detectors.replay.trace import TraceSignal, read_header, read_signals
 from outrider.catalogue import Culprit, Repair, Response

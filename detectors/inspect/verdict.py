@@ -6,15 +6,15 @@ from dataclasses import replace
 from detectors.inspect.answer import Batch, Verdict, is_unhealthy
 from detectors.inspect.context import Context
 from detectors.inspect.findings import EvidenceLine, Finding, finding
+from detectors.inspect.input.result_lines import goes_on_after, is_only_a_result
+from detectors.inspect.input.sources import Source
+from detectors.inspect.input.unknown_lines import failures_before, is_fatal, unknown_of_job
+from detectors.inspect.input.unread import last_cut_traceback, unread_finding
 from detectors.inspect.joining import join_findings
-from detectors.inspect.results import goes_on_after, is_only_a_result
-from detectors.inspect.sources import Source
-from detectors.inspect.unknown_kernel_lines import fatal_lines_of_tools, unknown_of_kernel
-from detectors.inspect.unknown_lines import failures_before, is_fatal, unknown_of_job
-from detectors.inspect.unread import last_cut_traceback, unread_finding
+from detectors.inspect.kernel.unknown_lines import fatal_lines_of_tools, unknown_of_kernel
 from outrider.errors import InputError
-from outrider.parsers.last_words import is_only_a_notice
-from outrider.parsers.shell_reports import says_bad_exit
+from outrider.parsers.text.shell_reports import says_bad_exit
+from outrider.parsers.training.trailing_errors import is_only_a_notice
 from outrider.signals import Subject
 
 

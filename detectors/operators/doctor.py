@@ -135,7 +135,7 @@ def run_burn_in(
     Raises:
         InputError: `load` is not a command.
     """
-    from detectors.inspect.burn_in import BurnIn
+    from detectors.inspect.reports.burn_in import BurnIn
 
     try:
         program, *arguments = shlex.split(load)

@@ -13,9 +13,9 @@ from drills.simulate.hangs import Layout
 from drills.simulate.stalled_jobs import DeviceStop, StalledJob, Style
 from outrider.config.policy import Policy, ScopeRule
 from outrider.incidents import NodeTarget
-from outrider.parsers.flight import make_dump
-from outrider.parsers.flight_progress import summarize
-from outrider.parsers.stack_places import stacks_data
+from outrider.parsers.dumps.flight import make_dump
+from outrider.parsers.dumps.flight_progress import summarize
+from outrider.parsers.dumps.stack_places import stacks_data
 from outrider.signals import Signal, encode_batch
 
 STYLES = ("ddp", "fsdp2", "pipeline")

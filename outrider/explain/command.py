@@ -159,8 +159,8 @@ def find_entry(text: str, codes: CodeBook) -> Explanation | None:
 
 def _message(text: str, book: MessageBook) -> Message | None:
     """Return the entry with this name, or that of this line."""
-    from outrider.parsers.kernel_log import KernelLog
-    from outrider.parsers.train_log import parse_line
+    from outrider.parsers.kernel.kernel_log import KernelLog
+    from outrider.parsers.training.scanner import parse_line
 
     record = parse_line(text, book=book)
     signal = KernelLog(bare=True, book=book).feed(text)

@@ -3,8 +3,8 @@
 from collections import defaultdict
 from collections.abc import Mapping
 
-from outrider.parsers.stack_places import WAITING, activity_of, is_library
-from outrider.parsers.stacks import Frame, read_frames
+from outrider.parsers.dumps.stack_places import WAITING, activity_of, is_library
+from outrider.parsers.dumps.stacks import Frame, read_frames
 
 #: Frames with their line numbers, the innermost first.
 _Stack = tuple[tuple[Frame, int], ...]

@@ -28,7 +28,7 @@ def incurable_message(error: str, before: str) -> str | None:
     if not error or error.translate(_NO_DIGITS) != before.translate(_NO_DIGITS):
         return None
     # Parsers and catalogue take tenths of a second to load; a first restart must not wait for that.
-    from outrider.parsers.train_log import parse_line
+    from outrider.parsers.training.scanner import parse_line
 
     record = parse_line(error)
     entry = record.entry if record is not None else None

@@ -13,7 +13,7 @@ from own_process import run_ranks
 import outrider
 from detectors.core.device_positions import DevicePositions, LastDevices
 from drills.accelerator import DEVICE_TYPE, control
-from outrider.parsers.stack_places import stacks_data
+from outrider.parsers.dumps.stack_places import stacks_data
 from outrider.sdk.watch.own_work import device_place
 from outrider.signals import StacksPayload
 

@@ -13,9 +13,9 @@ from outrider.config.catalogue import CatalogueSection, CodeOverride
 from outrider.errors import InputError
 from outrider.explain.command import explain, runbooks
 from outrider.explain.entries import runbook
-from outrider.parsers.nccl import IB_STATUS
-from outrider.parsers.sxid import parse_sxid
-from outrider.parsers.xid import parse_xid
+from outrider.parsers.kernel.sxid import parse_sxid
+from outrider.parsers.kernel.xid import parse_xid
+from outrider.parsers.training.nccl_rules import IB_STATUS
 from outrider.signals import KINDS
 
 RUNBOOKS = Path(__file__).parents[2] / "docs" / "runbooks"

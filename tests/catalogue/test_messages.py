@@ -12,8 +12,8 @@ from outrider.catalogue import FAULTS, message_files
 from outrider.catalogue.message_book import MESSAGES, Message, MessageBook, MessageEntry
 from outrider.errors import InputError
 from outrider.explain.command import explain
-from outrider.parsers.kernel_log import KernelLog, relevant_lines
-from outrider.parsers.train_log import Scanner
+from outrider.parsers.kernel.kernel_log import KernelLog, relevant_lines
+from outrider.parsers.training.scanner import Scanner
 
 SCANNER = Scanner()
 

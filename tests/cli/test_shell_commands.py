@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 from rich.text import Text
 
-from detectors.inspect.terminal_text import _with_names
+from detectors.inspect.output.terminal_text import _with_names
 from detectors.operators import terminal_output
 from detectors.operators.commands import maintenance, restart
 from outrider.catalogue import FAULTS

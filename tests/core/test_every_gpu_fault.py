@@ -15,7 +15,7 @@ from outrider.catalogue import FAULTS
 from outrider.config.policy import Policy
 from outrider.fleet import Auto, Fleet, Job, Node
 from outrider.incidents import IncidentChange
-from outrider.parsers.kernel_log import KernelLog
+from outrider.parsers.kernel.kernel_log import KernelLog
 from outrider.signals import Signal
 
 NODES = ("n1", "n2", "n3")

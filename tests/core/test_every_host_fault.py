@@ -16,8 +16,8 @@ from outrider.catalogue import FAULTS
 from outrider.config.policy import Policy
 from outrider.fleet import Auto, Fleet, Job, Node
 from outrider.incidents import IncidentChange
-from outrider.parsers.kernel_log import KernelLog
-from outrider.parsers.train_log import parse_line, to_signal
+from outrider.parsers.kernel.kernel_log import KernelLog
+from outrider.parsers.training.scanner import parse_line, to_signal
 from outrider.signals import Signal
 
 FAMILIES = ("node.", "nic.", "link.", "switch.", "storage.", "domain.", "path.", "agent.")

@@ -8,7 +8,7 @@ from msgspec.structs import replace
 from drills.harness.core_cluster import Cluster, small_fleet
 from outrider.fleet import Fleet, Node
 from outrider.incidents import NodeTarget
-from outrider.parsers.kernel_log import KernelLog
+from outrider.parsers.kernel.kernel_log import KernelLog
 
 RESTARTS = {"quarantine", "restart"}
 

@@ -6,7 +6,7 @@ from msgspec.structs import replace
 from drills.harness.core_cluster import Cluster, small_fleet
 from outrider.config.policy import Policy
 from outrider.incidents import Replace
-from outrider.parsers.kernel_log import KernelLog
+from outrider.parsers.kernel.kernel_log import KernelLog
 
 
 def test_killed_rank_restarts_the_job_at_once_on_the_same_nodes() -> None:

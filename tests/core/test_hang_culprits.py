@@ -12,8 +12,8 @@ from drills.harness.core_cluster import Cluster, small_fleet
 from drills.simulate.hangs import Layout
 from drills.simulate.stalled_cluster import Stall, in_step, play
 from drills.simulate.stalled_jobs import StalledJob
-from outrider.parsers.flight import make_dump
-from outrider.parsers.flight_progress import summarize
+from outrider.parsers.dumps.flight import make_dump
+from outrider.parsers.dumps.flight_progress import summarize
 from outrider.protocol.device_place import DevicePlace
 from outrider.signals import CollectiveErrorPayload, DevicesAt, Signal
 

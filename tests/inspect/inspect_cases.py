@@ -7,8 +7,8 @@ from typing import Any
 
 from detectors.inspect.context import make_context
 from detectors.inspect.findings import Finding, strongest_first
-from detectors.inspect.kinds import analyzer_of
-from detectors.inspect.sources import Source
+from detectors.inspect.input.kinds import analyzer_of
+from detectors.inspect.input.sources import Source
 
 
 @dataclass(frozen=True)

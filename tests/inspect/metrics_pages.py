@@ -6,8 +6,8 @@ from typing import Any
 
 from detectors.inspect.context import make_context
 from detectors.inspect.findings import Finding, strongest_first
+from detectors.inspect.input.sources import Source
 from detectors.inspect.metrics import analyze
-from detectors.inspect.sources import Source
 
 Rows = list[str]
 

@@ -15,11 +15,11 @@ from unittest.mock import Mock
 import pytest
 from click.testing import CliRunner, Result
 
-from detectors.inspect import sources
 from detectors.inspect.command import inspect
-from detectors.inspect.kinds import KINDS, guess_kind
-from detectors.inspect.sources import LINE_BYTES_MAX, Source
-from detectors.inspect.terminal_text import _with_names
+from detectors.inspect.input import sources
+from detectors.inspect.input.kinds import KINDS, guess_kind
+from detectors.inspect.input.sources import LINE_BYTES_MAX, Source
+from detectors.inspect.output.terminal_text import _with_names
 from outrider.catalogue import FAULTS
 from outrider.signals import Subject
 

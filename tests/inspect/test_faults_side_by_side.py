@@ -8,8 +8,8 @@ import pytest
 
 from detectors.inspect.context import make_context
 from detectors.inspect.findings import Finding
-from detectors.inspect.kinds import analyzer_of
-from detectors.inspect.sources import Source
+from detectors.inspect.input.kinds import analyzer_of
+from detectors.inspect.input.sources import Source
 
 BOOT = "Mar 12 07:00:01 n1 kernel: Linux version 5.15.0-105-generic (gcc 11.4.0) #115 SMP\n"
 PANIC = "Mar 12 {} n1 kernel: Kernel panic - not syncing: Fatal exception in interrupt\n"

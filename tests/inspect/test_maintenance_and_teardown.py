@@ -6,8 +6,8 @@ from typing import Any
 
 from detectors.inspect.context import make_context
 from detectors.inspect.findings import Finding
-from detectors.inspect.kinds import analyzer_of
-from detectors.inspect.sources import Source
+from detectors.inspect.input.kinds import analyzer_of
+from detectors.inspect.input.sources import Source
 
 HEADER: dict[str, Any] = {
     "kind": "fleet",

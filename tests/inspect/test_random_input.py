@@ -16,16 +16,16 @@ from support.examples import examples
 
 from detectors.inspect.context import make_context
 from detectors.inspect.findings import Finding
-from detectors.inspect.kinds import analyzer_of
-from detectors.inspect.sources import Source
+from detectors.inspect.input.kinds import analyzer_of
+from detectors.inspect.input.sources import Source
 from outrider.catalogue import RESPONSES
 from outrider.errors import InputError
-from outrider.parsers import host_kernel_messages, sxid, xid
-from outrider.parsers.train_log import GATES
+from outrider.parsers.kernel import host_kernel_messages, sxid, xid
+from outrider.parsers.training.scanner import GATES
 from outrider.signals import Subject
-from tests.inspect.test_dump_variants import FLIGHTS, RAS_CASES, STACKS
-from tests.inspect.test_kernel_logs import ORDINARY, PRETENDERS, SCENARIOS
-from tests.inspect.test_train_log_variants import CASES, RANKS
+from tests.inspect.dump.test_dump_variants import FLIGHTS, RAS_CASES, STACKS
+from tests.inspect.kernel.test_kernel_logs import ORDINARY, PRETENDERS, SCENARIOS
+from tests.inspect.train_log.test_train_log_variants import CASES, RANKS
 
 LOG_LINES = sorted({line for case in CASES for line in case.text.splitlines()})
 DUMP_LINES = sorted({line for case in [*STACKS, *RAS_CASES] for line in case.text.splitlines()})

@@ -28,13 +28,14 @@ from test_metrics_pages import gpus
 from test_train_log_variants import CASES
 
 from collectors.logs import Logs
-from detectors.inspect import kmsg, metrics
+from detectors.inspect import metrics
 from detectors.inspect.context import Context, make_context
 from detectors.inspect.findings import Finding, strongest_first
-from detectors.inspect.kinds import analyzer_of
+from detectors.inspect.input.kinds import analyzer_of
+from detectors.inspect.input.sources import Source
+from detectors.inspect.kernel import analysis as kmsg
 from detectors.inspect.metrics_signals import gpu_signals, signals
 from detectors.inspect.metrics_table import read_table
-from detectors.inspect.sources import Source
 from detectors.inspect.train_log import figures
 from detectors.inspect.train_log.records import PROGRESS
 from detectors.replay.runner import Replay
@@ -43,8 +44,8 @@ from outrider.catalogue import RESPONSES
 from outrider.config.policy import Policy
 from outrider.fleet import Auto, Fleet, Job, Node
 from outrider.incidents import IncidentChange
-from outrider.parsers.kernel_log import KernelLog
-from outrider.parsers.train_log import Scanner
+from outrider.parsers.kernel.kernel_log import KernelLog
+from outrider.parsers.training.scanner import Scanner
 from outrider.signals import Signal, StepPayload
 
 #: Seconds of ordinary work before the first line of a fixture.

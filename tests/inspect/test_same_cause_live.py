@@ -8,19 +8,19 @@ from inspect_cases import Case, steps
 from test_train_log_variants import CASES
 
 from detectors.inspect.context import Context, make_context
-from detectors.inspect.kinds import analyzer_of
-from detectors.inspect.sources import Source
+from detectors.inspect.input.kinds import analyzer_of
+from detectors.inspect.input.sources import Source
 from detectors.replay.runner import Replay
 from outrider.catalogue.message_book import MESSAGES, Message
 from outrider.config.policy import Policy
 from outrider.fleet import Auto, Fleet, Job, Node
 from outrider.incidents import Action, IncidentChange
-from outrider.parsers.job_messages import error_signal
-from outrider.parsers.kernel_log import KernelLog
-from outrider.parsers.last_words import LastWords
-from outrider.parsers.own_reasons import with_own_reasons
-from outrider.parsers.prefixes import YEAR_UNKNOWN
-from outrider.parsers.train_log import Scanner
+from outrider.parsers.kernel.kernel_log import KernelLog
+from outrider.parsers.text.prefixes import YEAR_UNKNOWN
+from outrider.parsers.training.job_messages import error_signal
+from outrider.parsers.training.multiline_errors import with_own_reasons
+from outrider.parsers.training.scanner import Scanner
+from outrider.parsers.training.trailing_errors import LastWords
 from outrider.signals import Signal
 
 SCANNER = Scanner()

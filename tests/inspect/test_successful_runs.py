@@ -9,7 +9,7 @@ from click.testing import CliRunner
 
 from detectors.inspect.command import inspect
 from outrider.errors import InputError
-from outrider.parsers.train_log import parse_line, to_signal
+from outrider.parsers.training.scanner import parse_line, to_signal
 
 
 def faults(lines: Iterable[str]) -> list[str]:

@@ -6,11 +6,11 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner, Result
 
-from detectors.inspect import kinds
 from detectors.inspect.command import inspect
 from detectors.inspect.context import Context
 from detectors.inspect.findings import Finding
-from detectors.inspect.sources import Source
+from detectors.inspect.input import kinds
+from detectors.inspect.input.sources import Source
 
 XID79 = "NVRM: Xid (PCI:0000:3b:00): 79, pid=7, name=train, GPU has fallen off the bus."
 WARN = "n1:12:34 [0] NCCL WARN"

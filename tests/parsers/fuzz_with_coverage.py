@@ -17,7 +17,7 @@ with atheris.instrument_imports(include=["outrider.parsers", "detectors.inspect"
     from detectors.inspect.metrics_table import Table
     from detectors.inspect.replayed import Recording
     from outrider.parsers.exposition import BadSampleError, ExpositionReader
-    from outrider.parsers.kernel_log import KernelLog, relevant_lines
+    from outrider.parsers.kernel.kernel_log import KernelLog, relevant_lines
 
 CONTEXT = Context(node="n1")
 LINES_MAX = 40

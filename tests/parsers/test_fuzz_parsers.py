@@ -11,15 +11,16 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from detectors.inspect import kmsg, metrics
+from detectors.inspect import metrics
 from detectors.inspect.context import Context
-from detectors.inspect.sources import Source
+from detectors.inspect.input.sources import Source
+from detectors.inspect.kernel import analysis as kmsg
 from outrider.errors import InputError
 from outrider.parsers.exposition import BadSampleError, ExpositionReader
-from outrider.parsers.kernel_log import LITERALS, KernelLog, relevant_lines
-from outrider.parsers.kernel_log_prefix import split_record
-from outrider.parsers.sxid import parse_sxid
-from outrider.parsers.xid import parse_xid
+from outrider.parsers.kernel.kernel_log import LITERALS, KernelLog, relevant_lines
+from outrider.parsers.kernel.sxid import parse_sxid
+from outrider.parsers.kernel.xid import parse_xid
+from outrider.parsers.text.kernel_log_prefix import split_record
 
 SEEDS = [
     "[  100.1] NVRM: Xid (PCI:0000:3b:00): 79, pid='<unknown>', name=<unknown>, GPU has "

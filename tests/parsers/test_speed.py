@@ -4,8 +4,8 @@ import time
 from pathlib import Path
 
 from detectors.inspect.context import Context
-from detectors.inspect.kmsg import analyze
-from detectors.inspect.sources import Source
+from detectors.inspect.input.sources import Source
+from detectors.inspect.kernel.analysis import analyze
 
 ORDINARY = (
     "[{n}.000001] perf: interrupt took too long ({n} > 2500), lowering "

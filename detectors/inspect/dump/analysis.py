@@ -10,11 +10,11 @@ from detectors.inspect.context import Context
 from detectors.inspect.dump.flight import DumpFile, analyze_flight_records
 from detectors.inspect.dump.stacks import analyze_stacks
 from detectors.inspect.findings import EvidenceLine, Finding, finding
-from detectors.inspect.sources import Source
+from detectors.inspect.input.sources import Source
 from outrider.errors import InputError
-from outrider.parsers.flight import DUMP_BYTES_MAX, make_dump, read_json, read_pickle
-from outrider.parsers.ras import RasPoll, RasRank, is_ras, parse_ras
-from outrider.parsers.stacks import StackDump, parse_stacks
+from outrider.parsers.dumps.flight import DUMP_BYTES_MAX, make_dump, read_json, read_pickle
+from outrider.parsers.dumps.stacks import StackDump, parse_stacks
+from outrider.parsers.tools.ras import RasPoll, RasRank, is_ras, parse_ras
 from outrider.signals import Subject
 
 #: A rank in a path, the surest form first. The recorder writes `<prefix><rank>`; collectors add

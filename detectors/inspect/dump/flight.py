@@ -24,8 +24,8 @@ from detectors.core.collective_waits import (
 )
 from detectors.inspect.context import Context
 from detectors.inspect.findings import EvidenceLine, Finding, finding
-from outrider.parsers.flight import RankDump
-from outrider.parsers.flight_progress import other_end, summarize
+from outrider.parsers.dumps.flight import RankDump
+from outrider.parsers.dumps.flight_progress import other_end, summarize
 from outrider.signals import GroupRecord, Subject
 
 #: Ranks without a dump that are at most this part of all may be dead; more are missing data.

@@ -7,11 +7,11 @@ from typing import Final
 
 from detectors.inspect.context import Context
 from detectors.inspect.findings import EvidenceLine, Finding, finding
-from detectors.inspect.kernel_lines import KernelLines
-from detectors.inspect.kinds import analyzer_of
+from detectors.inspect.input.kinds import analyzer_of
+from detectors.inspect.kernel.embedded_lines import KernelLines
 from outrider.catalogue import Culprit, Repair, Response
-from outrider.parsers.stack_activity import Activity, thread_activity
-from outrider.parsers.stacks import (
+from outrider.parsers.dumps.stack_activity import Activity, thread_activity
+from outrider.parsers.dumps.stacks import (
     Frame,
     KernelSection,
     ProcessStack,

@@ -13,7 +13,7 @@ from detectors.inspect.context import Context
 from detectors.inspect.findings import Finding
 from detectors.inspect.history.episodes import NodeHistory
 from detectors.inspect.history.records import Gap, History
-from detectors.inspect.sources import Source
+from detectors.inspect.input.sources import Source
 from detectors.prometheus.answers import Answer, Result, Series
 from detectors.prometheus.channels import OF_GPUS, Form, channel_of
 from detectors.prometheus.client import one_line

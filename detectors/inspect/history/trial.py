@@ -20,7 +20,7 @@ from detectors.inspect.history.job_losses import job_losses
 from detectors.inspect.history.options import HistoryOptions
 from detectors.inspect.history.output import json_lines, print_text
 from detectors.inspect.history.records import History
-from detectors.inspect.sources import Source
+from detectors.inspect.input.sources import Source
 from detectors.prometheus.client import Store
 from outrider.catalogue import RESPONSES
 from outrider.catalogue.codes import CodeBook

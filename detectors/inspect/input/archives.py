@@ -9,8 +9,8 @@ from functools import partial
 from pathlib import PurePosixPath
 from typing import IO, Final, NamedTuple, Self, cast
 
+from detectors.inspect.input.sources import CHUNK_BYTES, Source
 from detectors.inspect.input.spool import Extent, Spool
-from detectors.inspect.sources import CHUNK_BYTES, Source
 from outrider.errors import InputError
 
 #: Unpacked size of all archives of one call; they take that much temporary space.

@@ -7,9 +7,9 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from detectors.inspect.context import Context
+from detectors.inspect.input.kinds import KINDS, check_readable, kind_by_messages, kind_of
+from detectors.inspect.input.sources import HEAD_BYTES, TAIL_BYTES, Source
 from detectors.inspect.input.spool import Extent, Spool
-from detectors.inspect.kinds import KINDS, check_readable, kind_by_messages, kind_of
-from detectors.inspect.sources import HEAD_BYTES, TAIL_BYTES, Source
 from outrider.errors import InputError
 
 #: Of so many files, less of each beginning is kept, which decides about its kind: 320 MiB in all.

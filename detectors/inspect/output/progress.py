@@ -5,7 +5,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from typing import Final, TypeVar
 
-from detectors.inspect.sources import Progress, Source
+from detectors.inspect.input.sources import Progress, Source
 
 #: An input that is smaller and has fewer files is read before anyone could read a progress bar.
 PROGRESS_BYTES_MIN: Final = 32 << 20

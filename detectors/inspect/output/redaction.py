@@ -8,7 +8,7 @@ import re
 from collections.abc import Iterable
 from typing import Final
 
-from outrider.parsers.prefixes import origin
+from outrider.parsers.text.prefixes import origin
 
 _SENSITIVE_NAME: Final = (
     r"[\w.-]{0,40}(?:key|token|secret|passw(?:or)?d|pwd|auth|credential)[\w.-]{0,40}"

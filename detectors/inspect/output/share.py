@@ -10,7 +10,7 @@ from detectors.inspect.answer import Answer
 from detectors.inspect.context import Context
 from detectors.inspect.findings import TEXT_MAX, Finding
 from detectors.inspect.output.redaction import Redactor
-from outrider.parsers.tracebacks import TracebackFrame
+from outrider.parsers.training.tracebacks import TracebackFrame
 
 _FINDINGS_SHOWN: Final = 3
 _LINES_SHOWN: Final = 3

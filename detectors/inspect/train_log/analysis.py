@@ -3,26 +3,26 @@
 from collections.abc import Sequence
 from dataclasses import replace
 
-from detectors.inspect.captures import Capture
 from detectors.inspect.context import Context
 from detectors.inspect.findings import Finding, message_finding
-from detectors.inspect.results import ends_with_results
-from detectors.inspect.sources import Source
+from detectors.inspect.input.result_lines import ends_with_results
+from detectors.inspect.input.sources import Source
+from detectors.inspect.reports.captures import Capture
 from detectors.inspect.train_log.candidates import find_candidates
 from detectors.inspect.train_log.figures import Figures
 from detectors.inspect.train_log.first_failure import work_back
-from detectors.inspect.train_log.last_words import with_known_last_words
 from detectors.inspect.train_log.log_ends import (
     ends_with_full_bar,
     find_silent_exit,
     with_fatal_signal,
 )
+from detectors.inspect.train_log.loss_regressions import End
 from detectors.inspect.train_log.rank import rank_candidates, refuted_reports
 from detectors.inspect.train_log.records import (
     TrainingLog,
     read_log,
 )
-from detectors.inspect.train_log.setbacks import End
+from detectors.inspect.train_log.trailing_errors import with_known_last_words
 from outrider.signals import Subject
 
 

@@ -11,10 +11,10 @@ from dataclasses import dataclass, field
 from itertools import islice, pairwise
 from typing import Final
 
+from detectors.inspect.input.sources import Source
 from detectors.inspect.input.spool import Spool
-from detectors.inspect.sources import Source
-from outrider.parsers.prefixes import Stamp, seconds_between, stamp
-from outrider.parsers.run_marks import Mark, find_marks
+from outrider.parsers.text.prefixes import Stamp, seconds_between, stamp
+from outrider.parsers.training.run_marks import Mark, find_marks
 
 #: torchrun's report may quote a whole traceback above the line that closes it.
 _REPORT_LINES_MAX: Final = 200

@@ -6,9 +6,9 @@ from typing import Final
 
 from detectors.inspect.context import Context
 from detectors.inspect.findings import MACHINE_PARTS, Finding
-from detectors.inspect.program_xids import says_only_stopped
+from detectors.inspect.input.result_lines import goes_on_after
+from detectors.inspect.kernel.program_xids import says_only_stopped
 from detectors.inspect.ranking import as_fixed_since, is_program_error
-from detectors.inspect.results import goes_on_after
 from detectors.inspect.train_log.causes import (
     tier,
     without_caught,
@@ -17,6 +17,7 @@ from detectors.inspect.train_log.episodes import explain_episode
 from detectors.inspect.train_log.log_ends import (
     failed_nccl_call,
 )
+from detectors.inspect.train_log.loss_regressions import End
 from detectors.inspect.train_log.machine_faults import (
     is_refuted,
     is_tool_report,
@@ -30,7 +31,6 @@ from detectors.inspect.train_log.records import (
     LogRecord,
     TrainingLog,
 )
-from detectors.inspect.train_log.setbacks import End
 from detectors.inspect.train_log.stray_errors import drop_stray_errors
 from detectors.inspect.train_log.trouble import (
     ends_its_process,

@@ -12,6 +12,7 @@ import msgspec
 from detectors.core.rules.jobs.exits import VICTIM_CODES
 from detectors.inspect.context import Context
 from detectors.inspect.findings import EvidenceLine, Finding, finding, message_finding
+from detectors.inspect.input.unknown_lines import failures_before
 from detectors.inspect.train_log.features import advice_on_feature
 from detectors.inspect.train_log.frame_advice import (
     advice_on_packages,
@@ -27,10 +28,9 @@ from detectors.inspect.train_log.records import (
     TrainingLog,
     rank_of_file,
 )
-from detectors.inspect.unknown_lines import failures_before
 from outrider.catalogue.message_book import MESSAGES, Message
-from outrider.parsers.prefixes import Stamp, seconds_between
-from outrider.parsers.tracebacks import TracebackFrame
+from outrider.parsers.text.prefixes import Stamp, seconds_between
+from outrider.parsers.training.tracebacks import TracebackFrame
 from outrider.signals import Subject
 
 #: Exit codes of consequences: stopped by the launcher, or aborted by a watchdog.

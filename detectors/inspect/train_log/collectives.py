@@ -31,8 +31,8 @@ from detectors.inspect.train_log.records import (
     rank_of_file,
 )
 from outrider.catalogue import Culprit, Repair
-from outrider.parsers.nccl import IB_STATUS, LOCAL_PROTECTION, RETRIES_EXCEEDED
-from outrider.parsers.train_log import to_signal
+from outrider.parsers.training.nccl_rules import IB_STATUS, LOCAL_PROTECTION, RETRIES_EXCEEDED
+from outrider.parsers.training.scanner import to_signal
 from outrider.signals import (
     CollectiveTimeoutPayload,
     FlightRecordPayload,

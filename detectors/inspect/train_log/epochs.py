@@ -3,7 +3,7 @@
 import re
 from typing import Final
 
-from outrider.parsers.train_log_rule import Record
+from outrider.parsers.text.rules import Record
 
 _NUMBER: Final = re.compile(r"(?i)\bepoch\W{0,4}(\d{1,9})")
 #: The end of a line such as `Epoch 3/30` or `--- starting epoch 3 ---`, with or without digits.

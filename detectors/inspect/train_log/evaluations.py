@@ -9,7 +9,7 @@ import re
 from typing import Final, NamedTuple
 
 from detectors.core.loss_course import HEALING_SHARE, LASTING_RISE
-from outrider.parsers.train_log_rule import Record
+from outrider.parsers.text.rules import Record
 
 #: An evaluation has followed a rise if it rose by this part of the training loss's relative rise.
 FOLLOWS_SHARE: Final = 0.25

@@ -10,7 +10,7 @@ from itertools import pairwise, takewhile
 from typing import Final
 
 from outrider.catalogue.libraries import TrainingFeature, libraries
-from outrider.parsers.tracebacks import TracebackFrame
+from outrider.parsers.training.tracebacks import TracebackFrame
 
 #: Frames through which a part's own calls pass.
 _PASSING: Final = re.compile(r"/torch/(?:_ops|_tensor|nn/modules/module|utils/_\w+)\.py")

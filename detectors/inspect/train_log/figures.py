@@ -27,7 +27,7 @@ from detectors.inspect.context import Context
 from detectors.inspect.findings import EvidenceLine, Finding, finding
 from detectors.inspect.train_log.epochs import is_next_epoch
 from detectors.inspect.train_log.evaluations import Evaluations, read_accuracy, read_result
-from detectors.inspect.train_log.setbacks import (
+from detectors.inspect.train_log.loss_regressions import (
     End,
     Levels,
     as_usual,
@@ -41,7 +41,7 @@ from outrider.catalogue import FAULTS, RESPONSES, Culprit, Response
 from outrider.config.policy import Policy
 from outrider.fleet import Fleet, Job
 from outrider.incidents import Verdict, Vote
-from outrider.parsers.train_log_rule import Record
+from outrider.parsers.text.rules import Record
 from outrider.signals import Figure, Signal, SnapshotPayload, StepPayload, Subject
 
 SPOILED_STEPS: Final = (

@@ -9,12 +9,12 @@ from itertools import islice
 from typing import Final
 
 from detectors.inspect.findings import EvidenceLine, Finding
-from detectors.inspect.sources import Source
+from detectors.inspect.input.sources import Source
+from detectors.inspect.input.unknown_lines import failures_before
 from detectors.inspect.train_log.records import TrainingLog
-from detectors.inspect.unknown_lines import failures_before
-from outrider.parsers.crash_stacks import first_crash_stack, reports_signal
-from outrider.parsers.last_words import LINE_CHARS_MAX, LINES_AFTER_FAILURE_MAX
-from outrider.parsers.prefixes import origin
+from outrider.parsers.text.prefixes import origin
+from outrider.parsers.training.crash_stacks import first_crash_stack, reports_signal
+from outrider.parsers.training.trailing_errors import LINE_CHARS_MAX, LINES_AFTER_FAILURE_MAX
 from outrider.signals import Subject
 
 _QUOTED_CHARS_MAX: Final = 200

@@ -4,7 +4,7 @@ import re
 from collections.abc import Sequence
 from typing import Final
 
-from outrider.parsers.tracebacks import TracebackFrame
+from outrider.parsers.training.tracebacks import TracebackFrame
 
 #: A sentence of a message that tells its reader what to do. To report a bug repairs nothing.
 _INSTRUCTION: Final = re.compile(

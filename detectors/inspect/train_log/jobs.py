@@ -13,8 +13,8 @@ from itertools import accumulate
 from pathlib import PurePath
 from typing import Final, NamedTuple
 
+from detectors.inspect.input.sources import Source
 from detectors.inspect.input.spool import Spool
-from detectors.inspect.sources import Source
 from detectors.inspect.train_log.attempts import LogOutline, outline_log
 
 #: torchrun's `RUN/attempt_0/5/stderr.log`.

@@ -7,17 +7,17 @@ from typing import Final
 
 from detectors.inspect.context import Context
 from detectors.inspect.findings import EvidenceLine, Finding, finding
-from detectors.inspect.sources import Source
+from detectors.inspect.input.sources import Source
+from detectors.inspect.input.unknown_lines import unknown_of_job
 from detectors.inspect.train_log.causes import SIGNAL_OUTCOMES, outcome_finding
 from detectors.inspect.train_log.first_failure import work_back
+from detectors.inspect.train_log.loss_regressions import End
 from detectors.inspect.train_log.planned_stops import PLANS, hangup_finding
 from detectors.inspect.train_log.records import LogRecord, TrainingLog
-from detectors.inspect.train_log.setbacks import End
-from detectors.inspect.unknown_lines import unknown_of_job
-from outrider.parsers.last_words import LINE_CHARS_MAX
-from outrider.parsers.prefixes import origin, visible_text
-from outrider.parsers.shell_reports import fatal_signal
-from outrider.parsers.train_log import parse_line
+from outrider.parsers.text.prefixes import origin, visible_text
+from outrider.parsers.text.shell_reports import fatal_signal
+from outrider.parsers.training.scanner import parse_line
+from outrider.parsers.training.trailing_errors import LINE_CHARS_MAX
 
 #: Lines with text that may follow the shell's report: a prompt, or the rest of the job script.
 _LINES_AFTER_MAX: Final = 5

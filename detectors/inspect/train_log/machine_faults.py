@@ -7,8 +7,8 @@ from typing import Final
 
 from detectors.inspect.context import Context
 from detectors.inspect.findings import Finding
-from detectors.inspect.kernel_lines import AS_KERNEL, KernelLines
-from detectors.inspect.kinds import analyzer_of
+from detectors.inspect.input.kinds import analyzer_of
+from detectors.inspect.kernel.embedded_lines import AS_KERNEL, KernelLines
 from detectors.inspect.train_log.causes import (
     is_crash,
     place,
@@ -23,7 +23,7 @@ from detectors.inspect.train_log.records import (
 from detectors.inspect.train_log.trouble import (
     is_trouble,
 )
-from outrider.parsers.train_log import parse_line
+from outrider.parsers.training.scanner import parse_line
 
 #: A process, or one of its threads, that the kernel names.
 _PID: Final = re.compile(

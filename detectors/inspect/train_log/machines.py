@@ -3,7 +3,7 @@
 from typing import Final
 
 from detectors.inspect.machine_labels import MachineLabels, listed
-from outrider.parsers.train_log_rule import Record
+from outrider.parsers.text.rules import Record
 
 #: Kinds of records that may report a fault of the machine that printed them.
 _OF_MACHINES: Final = frozenset({"cuda_error", "storage_error", "host_oom", "gpu_report"})

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from typing import Final
 
 from outrider.catalogue.libraries import libraries
-from outrider.parsers.tracebacks import TracebackFrame
+from outrider.parsers.training.tracebacks import TracebackFrame
 
 _NAME: Final = r"(?P<name>\w{1,80})"
 _MODULE: Final = r"(?P<module>(?P<package>\w{1,80})[\w.]{0,200})"

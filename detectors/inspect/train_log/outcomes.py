@@ -8,8 +8,8 @@ from detectors.inspect.answer import Batch, JobOutcome, Verdict
 from detectors.inspect.bugs import analyze_despite_bugs
 from detectors.inspect.context import Context
 from detectors.inspect.findings import Finding
+from detectors.inspect.input.sources import Progress
 from detectors.inspect.ranking import as_fixed_since, is_program_error, report
-from detectors.inspect.sources import Progress
 from detectors.inspect.train_log.analysis import JobAnalyzer
 from detectors.inspect.train_log.jobs import JobLogs
 from detectors.inspect.verdict import judge

@@ -5,6 +5,7 @@ from typing import Final
 
 from detectors.inspect.context import Context
 from detectors.inspect.findings import EvidenceLine, Finding, finding
+from detectors.inspect.input.unknown_lines import unknown_before
 from detectors.inspect.train_log.causes import (
     HARD,
     SLACK_SECONDS,
@@ -15,8 +16,7 @@ from detectors.inspect.train_log.causes import (
     tier,
 )
 from detectors.inspect.train_log.records import Episode, LogRecord, TrainingLog
-from detectors.inspect.unknown_lines import unknown_before
-from outrider.parsers.last_words import (
+from outrider.parsers.training.trailing_errors import (
     LINES_AFTER_MAX,
     entry_of_last_words,
     is_own_failure,

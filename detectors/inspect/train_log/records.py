@@ -19,30 +19,30 @@ import msgspec
 
 from detectors.inspect.context import Context
 from detectors.inspect.findings import EvidenceLine
-from detectors.inspect.kernel_lines import AS_KERNEL
-from detectors.inspect.results import BUFFER_CHARS, says_any_end, says_own_end
-from detectors.inspect.sources import Source
+from detectors.inspect.input.result_lines import BUFFER_CHARS, says_any_end, says_own_end
+from detectors.inspect.input.sources import Source
+from detectors.inspect.kernel.embedded_lines import AS_KERNEL
 from detectors.inspect.train_log.epochs import is_next_epoch, with_epoch_headings
 from detectors.inspect.train_log.figures import FILES_MAX, Figures, is_of_last_epoch
+from detectors.inspect.train_log.loss_regressions import End
 from detectors.inspect.train_log.machines import Machines
-from detectors.inspect.train_log.setbacks import End
 from detectors.inspect.train_log.stages import with_headings
 from outrider.catalogue.message_book import MESSAGES, Message, MessageBook
-from outrider.parsers.host_reports import read_host_report
-from outrider.parsers.job_messages import is_machine_state
-from outrider.parsers.kernel_log import new_filter, relevant_lines
-from outrider.parsers.kernel_log_prefix import (
+from outrider.parsers.kernel.host_reports import read_host_report
+from outrider.parsers.kernel.kernel_log import new_filter, relevant_lines
+from outrider.parsers.text.kernel_log_prefix import (
     is_unread_report,
     split_record,
     split_wrapped,
 )
-from outrider.parsers.line_filter import LineFilter
-from outrider.parsers.mentions import without_mentions
-from outrider.parsers.own_reasons import with_own_reasons
-from outrider.parsers.prefixes import YEAR_UNKNOWN, last_message, origin, stamp, with_year
-from outrider.parsers.tracebacks import Traceback, TracebackFrame, parse_tracebacks
-from outrider.parsers.train_log import Scanner, parse_line
-from outrider.parsers.train_log_rule import LINE_CHARS_MAX, Details, Record, Step, make_record
+from outrider.parsers.text.line_filter import LineFilter
+from outrider.parsers.text.mentions import without_mentions
+from outrider.parsers.text.prefixes import YEAR_UNKNOWN, last_message, origin, stamp, with_year
+from outrider.parsers.text.rules import LINE_CHARS_MAX, Details, Record, Step, make_record
+from outrider.parsers.training.job_messages import is_machine_state
+from outrider.parsers.training.multiline_errors import with_own_reasons
+from outrider.parsers.training.scanner import Scanner, parse_line
+from outrider.parsers.training.tracebacks import Traceback, TracebackFrame, parse_tracebacks
 
 #: Records of one kind that an episode keeps: causes are early, and floods repeat.
 KEEP_OF_A_KIND: Final = 2000

@@ -11,10 +11,10 @@ from statistics import median
 from typing import Final
 
 from detectors.core.loss_course import FALL_MIN, LASTING_RISE
-from outrider.parsers.line_filter import LineFilter
-from outrider.parsers.prefixes import last_message, visible_text
-from outrider.parsers.train_log_progress import STAGE_WORDS
-from outrider.parsers.train_log_rule import Details, Record
+from outrider.parsers.text.line_filter import LineFilter
+from outrider.parsers.text.prefixes import last_message, visible_text
+from outrider.parsers.text.rules import Details, Record
+from outrider.parsers.training.progress_rules import STAGE_WORDS
 
 #: Losses whose median is the first level of a stage, or its newest. A stage may have few lines.
 LEVEL_REPORTS: Final = 3

@@ -6,7 +6,7 @@ from statistics import median
 from typing import Final
 
 from detectors.inspect.findings import Finding
-from detectors.inspect.train_log.setbacks import End
+from detectors.inspect.train_log.loss_regressions import End
 
 #: Stamps may have whole seconds, so lines that are closer than this are measured together.
 _INTERVAL_SECONDS_MIN: Final = 5.0

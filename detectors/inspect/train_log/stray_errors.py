@@ -5,7 +5,7 @@ from collections import Counter
 from typing import Final
 
 from detectors.inspect.context import Context
-from detectors.inspect.sources import Source
+from detectors.inspect.input.sources import Source
 from detectors.inspect.train_log.records import FRAMES, Episode, LogRecord, TrainingLog
 
 _OF_TRACEBACKS: Final = FRAMES | {"exception", "cause", "teardown", "peer_reset", "peer_connect"}

@@ -12,13 +12,13 @@ from detectors.inspect.findings import (
     message_finding,
     strongest_first,
 )
-from detectors.inspect.sources import Source
+from detectors.inspect.input.sources import Source
 from detectors.inspect.train_log.figures import SPOILED_STEPS
+from detectors.inspect.train_log.loss_regressions import End
 from detectors.inspect.train_log.records import LOSSES_TO_RECOVER, LogRecord, TrainingLog
-from detectors.inspect.train_log.setbacks import End
 from outrider.catalogue import Repair, Response
 from outrider.catalogue.libraries import libraries
-from outrider.parsers.last_words import LINE_CHARS_MAX
+from outrider.parsers.training.trailing_errors import LINE_CHARS_MAX
 from outrider.signals import Subject
 
 #: Repeats of a wrong answer on one device that make it a suspect worth leaving.

@@ -36,7 +36,7 @@ class ReferenceRun:
         return low + (high - low) * (step - first) / (last - first)
 
     def _read(self, path: str) -> None:
-        from outrider.parsers.loss_history import HISTORY_BYTES_MAX, read_histories
+        from outrider.parsers.training.loss_history import HISTORY_BYTES_MAX, read_histories
 
         try:
             if Path(path).stat().st_size > HISTORY_BYTES_MAX:

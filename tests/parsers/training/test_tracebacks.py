@@ -4,7 +4,7 @@ from itertools import chain
 
 import pytest
 
-from outrider.parsers.tracebacks import Traceback, parse_tracebacks
+from outrider.parsers.training.tracebacks import Traceback, parse_tracebacks
 
 HEADER = "Traceback (most recent call last):"
 OWN = ['  File "/srv/run.py", line 6, in main', "    fit(model)"]

@@ -24,8 +24,8 @@ from detectors.core.state import Gpu, GpuIndex, JobState
 from outrider.catalogue.codes import CodeBook, Reading, read_code, read_repeated
 from outrider.catalogue.faults import RESPONSES, Response
 from outrider.incidents import Evidence, VoteDetails, confirmation, vote_key
-from outrider.parsers.sxid import parse_sxid
-from outrider.parsers.xid import parse_xid
+from outrider.parsers.kernel.sxid import parse_sxid
+from outrider.parsers.kernel.xid import parse_xid
 from outrider.signals import (
     NO_SERIES,
     PRINTED,

@@ -15,7 +15,7 @@ from detectors.core.rules.base import ExitCause, Handler, Rule, RuleContext
 from detectors.core.state import JobState
 from outrider.catalogue import FAULTS
 from outrider.incidents import Evidence, Verdict, VoteDetails, confirmation
-from outrider.parsers.host_kernel_messages import awaited_resource
+from outrider.parsers.kernel.host_kernel_messages import awaited_resource
 from outrider.signals import KernelPayload, Payload, Signal, Subject
 
 #: A report about memory explains the exit of a rank this near.

@@ -6,8 +6,8 @@ from typing import Final
 from detectors.core.state import JobState
 from outrider.catalogue.message_book import Message, MessageBook
 from outrider.incidents import Evidence, confirmation
-from outrider.parsers.last_words import entry_of_last_words
-from outrider.parsers.train_log import parse_line
+from outrider.parsers.training.scanner import parse_line
+from outrider.parsers.training.trailing_errors import entry_of_last_words
 from outrider.signals import RankErrorPayload, Signal, Subject
 
 #: A step that is reported this soon after an error may have finished before it.

@@ -1,0 +1,121 @@
+"""Find lines that report a failure in words that no rule and no entry knows.
+
+They name no fault. They keep a log from being called healthy, and are quoted for a reader.
+"""
+
+from collections.abc import Iterator
+from itertools import islice
+from typing import Final
+
+from detectors.inspect.findings import EvidenceLine
+from detectors.inspect.input.sources import Source
+from outrider.catalogue.message_book import MESSAGES, MessageBook
+from outrider.parsers.text.kernel_log_prefix import (
+    is_kernel_log,
+)
+from outrider.parsers.text.shell_reports import fatal_signal, says_bad_exit
+from outrider.parsers.training.scanner import parse_line
+from outrider.parsers.training.trailing_errors import (
+    LINE_CHARS_MAX,
+    OF_THE_END,
+    entry_of_last_words,
+    is_own_failure,
+    says_failure,
+    says_fatal,
+)
+
+#: Different lines that are read at the end of a log.
+JOB_LINES_MAX: Final = 120
+
+_NO_DIGITS: Final = str.maketrans("", "", "0123456789")
+
+
+def has_failure(text: str) -> bool:
+    """Return whether one of the last lines of a text says that something failed."""
+    lines = text.split("\n")[-JOB_LINES_MAX:]
+    return any(
+        says_failure(line)
+        or fatal_signal(line)
+        or says_bad_exit(line)
+        or entry_of_last_words(line, MESSAGES)
+        for line in lines
+    )
+
+
+def unknown_before(
+    source: Source, end: int, count: int, book: MessageBook, *, has_failed: bool = False
+) -> list[EvidenceLine]:
+    """Return those of `count` lines above line `end` that follow all progress, and are unknown.
+
+    Args:
+        has_failed: a launcher reports a failure, so lines below the run's regular end count too.
+    """
+    found = []
+    for line in (one for one in different_lines(source) if one.line < end):
+        if end - line.line > count:
+            break
+        record = parse_line(line.text, book=book)
+        if record is None:
+            found += [] if is_kernel_log(line.text) else [line]
+        elif record.what in OF_THE_END:
+            return found if has_failed and record.what in ("finished", "done") else []
+        elif record.what in ("step", "progress"):
+            break
+    return found
+
+
+def is_fatal(line: EvidenceLine) -> bool:
+    """Return whether a line says that a process has ended."""
+    return says_fatal(line.text)
+
+
+def unknown_of_job(source: Source, book: MessageBook) -> list[EvidenceLine]:
+    """Return the unknown failures after the last line that a rule or an entry knows as progress.
+
+    A run that has reached its end has none.
+    """
+    found = []
+    for line in islice(different_lines(source), JOB_LINES_MAX):
+        record = parse_line(line.text, book=book)
+        if (record is None or record.what == "task_exit") and says_bad_exit(line.text):
+            found.append(line)
+        elif record is None:
+            if not is_kernel_log(line.text) and says_failure(line.text):
+                found.append(line)
+        elif record.what == "ignored_traceback":  # it excuses its own lines, not those above it
+            found = [one for one in found if says_bad_exit(one.text)]
+        elif record.what in OF_THE_END:
+            return []
+        elif record.what in ("step", "progress"):
+            break
+    return found[::-1]
+
+
+def failures_before(
+    source: Source, number: int, book: MessageBook, *, or_complaint: bool = False
+) -> Iterator[EvidenceLine]:
+    """Yield the unknown failures between a job's last progress and a line, the last first.
+
+    Args:
+        or_complaint: a line that has an entry as last words counts too, whatever its words are.
+    """
+    earlier = (line for line in different_lines(source) if line.line < number)
+    for line in islice(earlier, JOB_LINES_MAX):
+        record = parse_line(line.text, book=book)
+        if record is None and (
+            is_own_failure(line.text) or (or_complaint and entry_of_last_words(line.text, book))
+        ):
+            yield line
+        if record is not None and record.what in ("step", "progress"):
+            break
+
+
+def different_lines(source: Source) -> Iterator[EvidenceLine]:
+    """Yield the lines of a log from its end; of those that differ in their digits alone, one."""
+    seen: set[str] = set()
+    for number, whole in source.last_lines():
+        text = whole[:LINE_CHARS_MAX].strip()
+        shape = text.translate(_NO_DIGITS)
+        if shape and shape not in seen and number not in source.unread.excused:
+            seen.add(shape)
+            yield EvidenceLine(line=number, text=text, file=source.file)

@@ -1,0 +1,1 @@
+"""Analysis of kernel logs, machine by machine."""

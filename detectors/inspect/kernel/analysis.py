@@ -1,0 +1,508 @@
+"""The kind `kmsg`: kernel ring buffer or journal text, of one machine or of many."""
+
+from collections import Counter
+from collections.abc import Sequence
+from dataclasses import dataclass, field, replace
+from itertools import pairwise
+from typing import Final
+
+import msgspec
+
+from detectors.core.rules.network.nic_events import is_refused_rightly
+from detectors.core.rules.network.port_links import BOOT_SECONDS
+from detectors.inspect.context import Context
+from detectors.inspect.findings import EvidenceLine, Finding, finding, message_finding, part_finding
+from detectors.inspect.input.sources import Source
+from detectors.inspect.input.unread import LineSample
+from detectors.inspect.kernel.address_ranges import unassigned_ranges
+from detectors.inspect.kernel.advice import with_advice
+from detectors.inspect.kernel.boots import Boots, without_explained_reboots
+from detectors.inspect.kernel.gpu_faults import one_by_gpu, with_failed_retirement, with_reasons
+from detectors.inspect.kernel.nvlink_echoes import without_echoes
+from detectors.inspect.kernel.oops_traces import ModuleFrame, module_frame, with_module
+from detectors.inspect.kernel.program_xids import as_seen_in_file, stopped_program
+from detectors.inspect.kernel.unknown_lines import is_excerpt
+from detectors.inspect.kernel.unused_links import lines_without_bridge, without_unused_ports
+from detectors.inspect.kernel.warning_signs import as_open_signs
+from detectors.inspect.machine_labels import NO_NAMES, MachineLabels
+from detectors.inspect.replayed import CodeKey, Recording, code_key
+from outrider.catalogue import FAULTS
+from outrider.catalogue.codes import CodeBook, Reading, read_code
+from outrider.parsers.kernel.host_reports import read_host_report
+from outrider.parsers.kernel.kernel_log import (
+    BUG_REPORT,
+    KernelLog,
+    gpu_addresses,
+    has_prefixes,
+    message_signal,
+    new_filter,
+    other_devices,
+    relevant_lines,
+)
+from outrider.parsers.text.kernel_log_prefix import is_unread_report, split_record, split_wrapped
+from outrider.parsers.text.mentions import without_mentions
+from outrider.parsers.text.prefixes import origin, visible_text
+from outrider.parsers.training.trailing_errors import LINE_CHARS_MAX
+from outrider.signals import Signal, Subject
+
+#: Machines in one pile of logs; further ones are left out, with a warning.
+MACHINES_MAX: Final = 100_000
+#: Lines kept of one kind of event of one machine, and of one code of one device: a flood of the
+#: same line adds nothing but a count.
+_KEPT: Final = 2000
+_KEPT_OF_CODE: Final = 200
+#: Lines kept of all machines of one call, about 1.5 KiB each: 90 MiB in all. Of an event that comes
+#: first after that, a few are kept all the same.
+_KEPT_IN_ALL: Final = 60_000
+_KEPT_LATE: Final = 10
+#: Different lines, of one log and of all, that are kept for the search for unknown errors.
+_FORMS: Final = 10_000
+_FORMS_IN_ALL: Final = 200_000
+#: Syslog gives the first lines of a boot nearly the same time.
+_BOOT_LINES_SECONDS: Final = 60.0
+#: Lines that show when a log begins, and in which direction it runs.
+_FIRST_LINES: Final = 100
+#: Events below which the kernel prints where it was.
+_TRACED: Final = ("oops", "soft_lockup", "hard_lockup", "hung_task")
+_WITHDRAWN: Final = "device_plugin_withdrew_gpu"
+_COUNT_OF_MEMORY: Final = "Count them in the whole log. If they go on, replace the part they name."
+_COUNT_OF_BUS: Final = (
+    "Count them in the whole log. If they go on, reseat the device and its riser, and try "
+    "pcie_aspm=off or a lower PCIe generation."
+)
+
+SignalLines = list[tuple[Signal, EvidenceLine]]
+
+
+@dataclass(slots=True)
+class _Machine:
+    """The signals of one machine's logs."""
+
+    signals: SignalLines = field(default_factory=list)
+    counts: dict[str, int] = field(default_factory=dict)
+    #: Lines of each code of each device, kept or not.
+    codes: Counter[CodeKey] = field(default_factory=Counter)
+    #: The newest line of each link and server that had too many: its state at the end counts.
+    last: dict[str, tuple[Signal, EvidenceLine]] = field(default_factory=dict)
+    #: The last line of each kind of event, kept or not.
+    newest: dict[str, EvidenceLine] = field(default_factory=dict)
+    #: Whether the lines are of a bug report, which quotes one boot from several logs.
+    is_report: bool = False
+    #: Whether they are a few chosen lines, which do not show how often something happens.
+    is_excerpt: bool = False
+    #: Times of the kernel's lines at the beginning of the log.
+    times: Sequence[float] = ()
+    #: Address -> kind of the network cards and disks that the bus has listed.
+    devices: dict[str, str] = field(default_factory=dict)
+    #: Addresses that harmless lines show to be GPUs; live, the driver is asked.
+    gpus: set[str] = field(default_factory=set)
+    #: Event of `_TRACED` -> its first line, and the first frame of a module in the trace below it.
+    traces: dict[str, tuple[EvidenceLine, ModuleFrame | None]] = field(default_factory=dict)
+
+    def ran_before(self, boot: Signal, line: EvidenceLine, events: int) -> bool:
+        """Return whether the log begins well before a boot, which has `events` before it."""
+        if self.is_newest_first:
+            return events > 0
+        is_later = bool(self.times) and boot.t - self.times[0] > _BOOT_LINES_SECONDS
+        return is_later or line.line > (5 if events else 50)
+
+    @property
+    def is_newest_first(self) -> bool:
+        """Whether the log runs backwards, as `journalctl -r` and log stores print it."""
+        steps = [later - earlier for earlier, later in pairwise(self.times) if later != earlier]
+        return len(steps) > 1 and max(steps) < 0
+
+    def add(self, signal: Signal, line: EvidenceLine, *, late: bool) -> bool:
+        """Add one signal; return whether it is kept.
+
+        Args:
+            late: many lines are kept already, so only few of a kind are added.
+        """
+        is_code = signal.kind in ("xid", "sxid")
+        if is_code:
+            self.codes[code_key(signal)] += 1
+        key = _event_key(signal)
+        seen = self.counts.get(key, 0)
+        if len(self.counts) < _KEPT:
+            self.counts[key] = seen + 1
+            self.newest[key] = line
+        most = _KEPT_LATE if late else _KEPT_OF_CODE if is_code else _KEPT
+        if seen >= most or (len(self.signals) >= _KEPT * 10 and seen >= _KEPT_LATE):
+            if signal.kind in ("link", "storage"):
+                self.last[key] = (signal, line)
+            return False
+        self.signals.append((signal, line))
+        return True
+
+
+def _event_key(signal: Signal) -> str:
+    """Return what the lines of one kind of event of one device have in common."""
+    event = signal.value if signal.kind in ("xid", "sxid") else signal.data.get("event")
+    event = signal.data["name"] if event == "message" else event
+    return f"{signal.kind} {event} {signal.pci or signal.nic or signal.server}"
+
+
+def analyze(sources: Sequence[Source], context: Context) -> list[Finding]:
+    """Return the incidents that kernel logs show, machine by machine."""
+    machines: dict[str | None, _Machine] = {}
+    kept = 0
+    named_by_others: set[str | None] = set()
+    labels = MachineLabels()
+    named_by_lines: set[str | None] = set()
+    for source in sources:
+        labels.begin_file(source.name)
+        bare = not has_prefixes(source.head_text)
+        log = KernelLog(bare=bare, book=context.messages)
+        source.is_understood = not bare
+        is_report = BUG_REPORT in source.head_text
+        is_chosen = isinstance(source, Source) and is_excerpt(source)
+        times = _first_times(source)
+        host = None
+        known = new_filter(context.messages)
+        for number, block in source.numbered_blocks():
+            has_pcie = False
+            labels.begin_block(number, block)
+            # A short text was chosen by somebody who misses these links.
+            by_design = set() if is_chosen else set(lines_without_bridge(block, number))
+            lines = relevant_lines(block, number, known)
+            for at, raw in (one for one in lines if one[0] not in by_design):
+                signal = log.feed(raw)
+                if signal is None and (report := _service_report(raw, context)) is not None:
+                    signal = msgspec.structs.replace(report, t=log.t, node=report.node or host)
+                    if report.node not in (None, origin(raw).node):
+                        named_by_others.add(report.node)
+                if signal is None:
+                    if is_unread_report(raw):
+                        line = EvidenceLine(line=at, text=raw.strip(), file=source.file)
+                        source.unread.machine.add(line)
+                    continue
+                source.is_understood = True
+                has_pcie = has_pcie or signal.kind == "pcie"
+                # A line without a name belongs to the machine that the lines before it name.
+                host = host if signal.node in named_by_others else signal.node or host
+                own = None if signal.node in NO_NAMES else signal.node
+                name = own or labels.host_of(at, raw) or signal.node or host or context.node
+                name = name and labels.spellings.host(name)
+                if (machine := machines.get(name)) is None:
+                    if len(machines) == MACHINES_MAX:
+                        source.note_gap(f"has more than {MACHINES_MAX} machines: split it")
+                        continue
+                    machine = machines[name] = _Machine(
+                        is_report=is_report, is_excerpt=is_chosen, times=times
+                    )
+                named_by_lines.add(signal.node)
+                if kept < _KEPT_IN_ALL * 2:
+                    line = EvidenceLine(line=at, text=raw.strip(), file=source.file)
+                    kept += machine.add(signal, line, late=kept >= _KEPT_IN_ALL)
+                    event = signal.data.get("event", "")
+                    if event in _TRACED and event not in machine.traces:
+                        machine.traces[event] = (line, module_frame(block, number, line))
+            source.unread.forms += [
+                (number + at, sample[:LINE_CHARS_MAX].decode("utf-8", "replace"))
+                for at, sample in known.samples(block, min(_FORMS, _FORMS_IN_ALL // len(sources)))
+            ]
+            if len(machines) == 1 and has_pcie:
+                only = next(iter(machines.values()))
+                only.gpus |= gpu_addresses(block)
+                only.devices |= other_devices(block)
+            if b"NCCL WARN" in block or source.unread.job.count:
+                _keep_warnings(block.decode("utf-8", "replace"), number, source)
+    for note in labels.notes(is_node_known=context.node is not None):
+        sources[0].note(note)
+    if len(machines) == 1 and named_by_lines == {None}:  # one label may be a container's or a run's
+        machines = {None: machines.popitem()[1]}
+    # The site's name of a single machine takes precedence over the name in its log.
+    alone = context.node if len(machines) == 1 and not named_by_others else None
+    full_names = labels.spellings.full_names()
+    found = [
+        one
+        for name, machine in machines.items()
+        for one in _analyze_machine(alone or full_names.get(name or "", name), machine, context)
+    ]
+    if not found and len(sources) == 1 and is_chosen:
+        return unassigned_ranges(sources[0], context)
+    signals = (pair for machine in machines.values() for pair in machine.signals)
+    return without_echoes(found, {line: one for one, line in signals if one.kind == "xid"})
+
+
+def _service_report(line: str, context: Context) -> Signal | None:
+    """Return the signal of a line that a tool or service wrote, or None."""
+    if (report := read_host_report(line)) is not None:
+        return report
+    known = context.messages.find("service", without_mentions(visible_text(line)))
+    signal = message_signal(known, line) if known else None
+    return signal and msgspec.structs.replace(signal, node=signal.node or origin(line).node)
+
+
+def _first_times(source: Source) -> list[float]:
+    lines = source.head_text.split("\n", _FIRST_LINES)[:_FIRST_LINES]
+    records = (split_record(line) or split_wrapped(line) for line in lines)
+    return [record.t for record in records if record and record.t is not None]
+
+
+def _keep_warnings(text: str, number: int, source: Source) -> None:
+    """Note warnings of NCCL in a kernel log, where they are not analyzed.
+
+    A training step after them shows that they were harmless.
+    """
+    from outrider.parsers.training.scanner import parse_line
+
+    for at, line in enumerate(text.split("\n"), number):
+        if "NCCL WARN" in line and (record := parse_line(line)) and record.what != "harmless":
+            source.unread.job.add(EvidenceLine(line=at, text=line.strip(), file=source.file))
+        elif source.unread.job.count and "loss" in line and parse_line(line) is not None:
+            source.unread.job = LineSample()
+
+
+def _analyze_machine(node: str | None, machine: _Machine, context: Context) -> list[Finding]:
+    signals = machine.signals + sorted(machine.last.values(), key=lambda one: one[0].t)
+    if machine.is_newest_first:
+        signals = machine.signals[::-1]
+    found = [
+        _with_detail(one, machine, context) for one in _replayed(node, machine, signals, context)
+    ]
+    found = with_reasons(one_by_gpu(found), machine.signals, context)
+    found = _without_consequences(found) + _refused_commands(node, machine.signals, context)
+    found = _with_withdrawn_gpus(found, node, machine.signals, context)
+    codes = CodeBook(context.overrides)
+    found = with_advice([as_seen_in_file(one, codes) for one in found], machine.signals, context)
+    if not context.inventory:  # many boards give a GPU fewer lanes by design
+        narrow = [replace(one, response="watch") for one in found if one.fault == "gpu.slow"]
+        found = [one for one in found if one.fault != "gpu.slow"] + narrow
+    found.sort(key=lambda one: one.fault == "nic.degraded")  # a stuck CPU makes a card time out
+    found = as_open_signs(found or _few_corrected(node, machine), machine.signals, context)
+    return _by_boot(found, machine, context)
+
+
+def _by_boot(findings: list[Finding], machine: _Machine, context: Context) -> list[Finding]:
+    """Mark the findings whose events have not occurred since the newest boot."""
+    starts = [line for signal, line in machine.signals if signal.data.get("event") == "boot"]
+    if not starts:
+        return findings
+    boots = Boots(starts, is_in_order=not (machine.is_report or machine.is_newest_first))
+    repeated = {
+        line: machine.newest.get(_event_key(signal), line) for signal, line in machine.signals
+    }
+    findings = [
+        boots.place(found, [repeated.get(line, line) for line in found.evidence], context)
+        for found in findings
+    ]
+    return without_explained_reboots(findings, context)
+
+
+def _with_withdrawn_gpus(
+    found: list[Finding], node: str | None, signals: SignalLines, context: Context
+) -> list[Finding]:
+    """Report GPUs that the device plug-in has withdrawn, unless a grave fault of a GPU says more.
+
+    Its line about an Xid is judged as that Xid, which may be harmless; the GPU is gone anyway.
+    """
+    own = [
+        (signal, line)
+        for signal, line in signals
+        if signal.data.get("name") == _WITHDRAWN or (signal.kind, signal.source) == ("xid", "log")
+    ]
+    lines = [line for _, line in own]
+    matches = (context.messages.find("service", line.text) for line in lines)
+    entry = next((one.message for one in matches if one and one.message.name == _WITHDRAWN), None)
+    if entry is None or entry.role != "cause":
+        return found
+    others = [one for one in found if one.data.message != _WITHDRAWN]
+    quiet = [one for one in others if one.response in ("ignore", "watch")]
+    if any(one.fault.startswith("gpu.") and one not in quiet for one in others):
+        return others
+    of_xids = [one for one in quiet if set(one.evidence) & set(lines)]
+    uuids = {signal.uuid for signal, _ in own if signal.uuid}
+    subject = Subject(node=node, uuid=uuids.pop() if len(uuids) == 1 else None)
+    more = "".join(f" {one.explanation.rstrip('.')}." for one in of_xids[:1])
+    withdrawn = message_finding(entry, subject, lines, more)
+    return [withdrawn, *(one for one in others if one not in of_xids)]
+
+
+def _with_detail(one: Finding, machine: _Machine, context: Context) -> Finding:
+    """Add what the rest of the log says about a finding, or fails to say."""
+    if one.fault == "node.reboot" and context.job_name is None:
+        how = "after an orderly shutdown" if one.response == "watch" else "no shutdown is logged"
+        why = f"The machine has booted again ({how}). The log does not show whether a job ran."
+        return replace(one, explanation=why, decisive=False)
+    for line, frame in machine.traces.values():
+        if one.fault in ("node.panic", "node.hung") and frame and line in one.evidence:
+            return with_module(one, frame)
+    if one.fault != "node.pcie":
+        return with_failed_retirement(one)
+    bridges = [
+        signal.data
+        for signal, _ in machine.signals
+        if signal.pci == one.subject.pci and "bus_first" in signal.data
+    ]
+    below = [
+        f"{kind} {pci}"
+        for pci, kind in machine.devices.items()
+        if any(bus["bus_first"] <= int(pci[5:7], 16) <= bus["bus_last"] for bus in bridges)
+        and pci[:4] == (one.subject.pci or "")[:4]
+    ]
+    why = f"{one.explanation}; below it: {', '.join(below[:4])}"
+    return replace(one, explanation=why) if below else one
+
+
+def _few_corrected(node: str | None, machine: _Machine) -> list[Finding]:
+    """Return corrected errors that are too few for a fault: a reader has come because of them."""
+    signals = machine.signals
+    memory = [line for one, line in signals if one.data.get("event") == "memory_corrected"]
+    bus = [line for one, line in signals if one.data.get("aer") == "corrected"]
+    of_gpu = any(gpu in line.text for gpu in machine.gpus for line in bus) or any(
+        one.data.get("driver") == "nvidia" for one, _ in signals
+    )
+    why = "The hardware corrected these errors, and no data was lost. " + (
+        "A few are normal, and many come from a failing part: this excerpt does not show which."
+        if machine.is_excerpt
+        else "So few are normal."
+    )
+    return [
+        finding(
+            fault,
+            Subject(node=node),
+            why,
+            evidence=lines,
+            culprit="none",
+            response="watch" if machine.is_excerpt else "ignore",
+            repair="none",
+            decisive=False,
+            next_steps=(
+                _COUNT_OF_MEMORY if fault == "node.memory" else _COUNT_OF_BUS,
+                *FAULTS[fault].first_commands,
+            ),
+        )
+        for fault, lines in (("node.memory", memory), ("gpu.pcie" if of_gpu else "node.pcie", bus))
+        if lines
+    ]
+
+
+def _replayed(
+    node: str | None, machine: _Machine, signals: SignalLines, context: Context
+) -> list[Finding]:
+    """Return what the core's rules find for a machine and its parts."""
+    recording = Recording([node], context)
+    recording.code_lines = machine.codes
+    first = signals[0][0].t if signals else 0.0
+    if 0 < first < BOOT_SECONDS:  # a clock of the kernel's own, which begins at the boot
+        recording.add(Signal(t=0.0, kind="kernel", data={"event": "boot"}))
+    with_xid = [one.pci for one, _ in signals if one.kind == "xid" and one.pci]
+    for pci in dict.fromkeys(with_xid + sorted(machine.gpus)):
+        # A GPU's bus address may occur before the first line that shows that it is a GPU's.
+        recording.add(Signal(t=first, kind="kernel", pci=pci, data={"event": "gpu_identity"}))
+    others = 0  # lines before a boot that are not about GPUs
+    for signal, line in without_unused_ports(signals):
+        event = signal.data.get("event")
+        if event == "boot" and not machine.is_report and machine.ran_before(signal, line, others):
+            # Not the first line of `dmesg`: a journal has earlier boots before it.
+            data = {**signal.data, "boot": f"line {line.line}"}
+            recording.add(msgspec.structs.replace(signal, data=data), line)
+        elif event == "oom" and "pid" in signal.data:
+            rank = context.rank_of_process(signal.data["pid"])
+            recording.add(msgspec.structs.replace(signal, rank=rank), line)
+        else:
+            recording.add(signal, line)
+        others += signal.kind not in ("xid", "sxid")
+    found = recording.findings()
+    shown = {line for one in found for line in one.evidence}
+    codes = [one for one in signals if one[0].kind in ("xid", "sxid") and one[1] not in shown]
+    return found + _counted(node, codes, context, is_alone=not any(one.xids for one in found))
+
+
+def _counted(
+    node: str | None, signals: SignalLines, context: Context, *, is_alone: bool
+) -> list[Finding]:
+    """Return codes that ask for nothing (notices, Nonfatal errors, tests), one finding a class.
+
+    Args:
+        is_alone: no other code has a finding, so these do not follow from one.
+    """
+    codes = CodeBook(context.overrides)
+    groups: dict[str, list[tuple[Signal, EvidenceLine, Reading]]] = {}
+    for signal, line in signals:
+        reading = read_code(signal, codes)
+        if reading.response == "ignore" and not reading.recovered:
+            groups.setdefault(reading.fault, []).append((signal, line, reading))
+    found = []
+    for fault, group in groups.items():
+        first = group[0][0]
+        kind = "SXid" if first.kind == "sxid" else "Xid"
+        numbers = sorted({reading.code.code for _, _, reading in group})
+        notes = dict.fromkeys(reading.note for _, _, reading in group if reading.note)
+        subject = context.gpu_subject(node=node, pci=first.pci, uuid=first.uuid, index=first.gpu)
+        found.append(
+            finding(
+                fault,
+                subject | Subject(switch=first.switch, link=first.link),
+                f"{kind} {', '.join(map(str, numbers))}: counted. {'; '.join(notes)}".strip(),
+                evidence=[line for _, line, _ in group],
+                culprit="none",
+                response="ignore",
+                repair="none",
+                decisive=False,
+            )
+        )
+        if is_alone and all(reading.role == "secondary" for _, _, reading in group):
+            found[-1] = stopped_program(found[-1], numbers, codes)
+    return found
+
+
+def _without_consequences(found: list[Finding]) -> list[Finding]:
+    """Leave out a panic, hung tasks and lock-ups that followed a GPU's fatal error."""
+    gpus = [
+        one
+        for one in found
+        if one.fault.startswith("gpu.") and one.response in ("drain", "restart") and one.xids
+    ]
+    if not gpus:
+        return found
+    followers = [
+        one
+        for one in found
+        if one.fault in ("gpu.driver_hang", "node.hung", "node.panic") and not one.xids
+    ]
+    return [one for one in found if one not in followers or not _follows(one, gpus[0])]
+
+
+def _follows(one: Finding, cause: Finding) -> bool:
+    """Return whether a finding's lines are below the cause's first line, in the same file."""
+    if not one.evidence or not cause.evidence:
+        return False
+    first = one.evidence[0]
+    start = cause.evidence[0]
+    return first.file == start.file and first.line > start.line
+
+
+def _refused_commands(node: str | None, signals: SignalLines, context: Context) -> list[Finding]:
+    """Return the invalid commands that network devices refused; there is nothing to do."""
+    devices: dict[str, SignalLines] = {}
+    for signal, line in signals:
+        if signal.data.get("event") == "nic_command" and is_refused_rightly(signal.data):
+            devices.setdefault(signal.pci or signal.nic or "", []).append((signal, line))
+    found = []
+    for pci, lines in devices.items():
+        part = context.nic(node=node, nic=pci, netdev=pci, pci=pci)
+        processes = dict.fromkeys(int(signal.data["pid"]) for signal, _ in lines)
+        askers = [context.processes.get(one, f"pid {one}") for one in list(processes)[:5]]
+        commands = sorted({str(signal.data["command"]) for signal, _ in lines})
+        why = (
+            f"The device refused {', '.join(commands)} {len(lines)} times, asked by "
+            f"{', '.join(dict.fromkeys(askers))}: it does not support them, and is healthy."
+        )
+        name = (part.nic or part.netdev) if part else None
+        subject = Subject(node=node, nic=name, pci=pci, job=context.job_name)
+        evidence = [line for _, line in lines]
+        found.append(
+            part_finding(
+                "nic.degraded",
+                subject,
+                why,
+                evidence,
+                context,
+                response="ignore",
+                culprit="none",
+                repair="none",
+            )
+        )
+    return found

@@ -1,0 +1,70 @@
+"""Tell the faults of a machine's present boot from those of earlier ones.
+
+The rules see all boots, because a boot heals some faults and not others.
+"""
+
+from collections.abc import Sequence
+from dataclasses import replace
+from typing import Final
+
+from detectors.inspect.context import Context
+from detectors.inspect.findings import EvidenceLine, Finding
+from detectors.inspect.ranking import drop, lower
+from outrider.parsers.text.prefixes import seconds_between, stamp
+
+_DAY_SECONDS: Final = 86_400
+
+
+class Boots:
+    """The boots in the logs of one machine.
+
+    Args:
+        starts: the first line of each boot.
+        is_in_order: lines without a date are in the order of time within each file.
+    """
+
+    def __init__(self, starts: Sequence[EvidenceLine], *, is_in_order: bool) -> None:
+        # A bug report quotes one boot from several logs.
+        self._starts = list({stamp(line.text) or line: line for line in starts}.values())
+        self._is_in_order = is_in_order
+
+    def place(self, found: Finding, repeats: Sequence[EvidenceLine], context: Context) -> Finding:
+        """Return a finding, marked with its age if it is of an earlier boot.
+
+        Args:
+            repeats: the last lines of the same events as its evidence.
+        """
+        lines = {*found.evidence, *repeats}
+        later = [
+            start for start in self._starts if all(self._follows(start, line) for line in lines)
+        ]
+        if not lines or not later:
+            return found
+        age = f"{len(later)} boot{'s' * (len(later) > 1)}"
+        age_seconds = min(max(_seconds(line, start) or 0.0 for start in later) for line in lines)
+        if days := int(age_seconds // _DAY_SECONDS):
+            age += f" and at least {days} day{'s' * (days > 1)}"
+        if found.response == "restart" and (days or len(later) > 1):
+            found = lower(found, "drain", "the job of that boot has long ended", context)
+        why = f"{found.explanation.rstrip('.')}. That was {age} before the end of the log."
+        return replace(found, explanation=why).with_data(earlier=f"{age} ago")
+
+    def _follows(self, start: EvidenceLine, line: EvidenceLine) -> bool:
+        if seconds := _seconds(line, start):
+            return seconds > 0
+        return self._is_in_order and start.file == line.file and start.line > line.line
+
+
+def without_explained_reboots(findings: list[Finding], context: Context) -> list[Finding]:
+    """Drop a machine's reboot if a graver fault preceded it: that finding counts the boots."""
+    gravest = max((found.severity for found in findings if found.data.earlier), default=0)
+    return drop(
+        findings,
+        lambda found: found.fault == "node.reboot" and found.severity < gravest,
+        "a graver fault of an earlier boot preceded it",
+        context,
+    )
+
+
+def _seconds(first: EvidenceLine, second: EvidenceLine) -> float | None:
+    return seconds_between(stamp(first.text), stamp(second.text))

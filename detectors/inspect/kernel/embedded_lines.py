@@ -1,0 +1,54 @@
+"""Kernel lines that other logs and dumps contain, as an input for the analysis of kernel logs."""
+
+from dataclasses import replace
+from typing import Final
+
+from detectors.inspect.findings import EvidenceLine, Finding
+from detectors.inspect.input.unread import Unread
+from outrider.unknown_keys import Note, quiet
+
+#: Put before a kernel message that was inside another line, to read as `dmesg -xt` prints it.
+AS_KERNEL: Final = "kern  :warn  : "
+
+
+class KernelLines:
+    """Lines in memory, read like a source.
+
+    Evidence gets the number that each line has in its log.
+    """
+
+    def __init__(self, lines: list[tuple[int, str | None, str]]) -> None:
+        self.name = "kernel lines"
+        self.file = None
+        self.path = None
+        self.size = 0
+        self._lines = lines
+        self.head = self._text()[: 1 << 16]
+        self.head_text = self.head.decode("utf-8", "replace")
+        self.note: Note = quiet
+        self.unread = Unread()
+        self.is_understood = True
+
+    def _text(self) -> bytes:
+        return "".join(f"{text}\n" for _, _, text in self._lines).encode()
+
+    def on_progress(self, _progress: object) -> None:
+        """Report nothing: the lines were read already."""
+
+    def numbered_blocks(self) -> list[tuple[int, bytes]]:
+        """Return all lines as one block."""
+        return [(1, self._text())]
+
+    def lines(self) -> list[str]:
+        """Return the lines."""
+        return [text for _, _, text in self._lines]
+
+    def moved(self, one: Finding) -> Finding:
+        """Return the finding with the evidence's true line numbers."""
+        return replace(one, evidence=tuple(self.moved_line(line) for line in one.evidence))
+
+    def moved_line(self, line: EvidenceLine) -> EvidenceLine:
+        """Return a line of evidence with its true number and file."""
+        known = 0 < line.line <= len(self._lines)
+        number, file, _ = self._lines[line.line - 1] if known else (line.line, None, "")
+        return replace(line, line=number, file=file, text=line.text.removeprefix(AS_KERNEL))

@@ -1,0 +1,170 @@
+"""Find the kernel's lines that report trouble in words that no rule and no entry knows.
+
+They name no fault. They keep a log from being called healthy, and are quoted for a reader.
+All patterns are for lines in lower case.
+"""
+
+import re
+from itertools import chain, islice
+from typing import Final
+
+from detectors.inspect.findings import EvidenceLine
+from detectors.inspect.input.sources import Source
+from detectors.inspect.input.unknown_lines import different_lines
+from outrider.catalogue.message_book import MessageBook
+from outrider.parsers.kernel.kernel_log import BUG_REPORT, KernelLog, has_prefixes
+from outrider.parsers.text.kernel_log_prefix import (
+    KernelRecord,
+    is_program_report,
+    split_record,
+    split_wrapped,
+)
+from outrider.parsers.text.mentions import without_mentions
+from outrider.parsers.text.prefixes import stamp
+from outrider.parsers.training.trailing_errors import LINE_CHARS_MAX, says_failure, says_fatal
+
+#: Different lines that are read at the end of a log, besides one line of each form before.
+LAST_LINES_MAX: Final = 2000
+#: Drivers try many things that fail in the first seconds after a boot.
+PROBING_SECONDS: Final = 60.0
+#: A boot alone prints several hundred lines, so a shorter text is somebody's choice of lines.
+EXCERPT_LINES_MAX: Final = 100
+
+_BOOT: Final = "Linux version "
+#: Parts whose errors count during a boot too: accelerators, RDMA cards, NVMe and shared storage.
+_MAIN_PART: Final = re.compile(
+    r"nvrm|nvidia|nvswitch|amdgpu|\bkfd|ascend|devdrv|habana|\baccel\d|neuron|\bmlx\d|\bib[_\d]"
+    r"|infiniband|\bhfi1|\befa\b|\bcxi|\bnvme|lustre|\blnet|gpfs|mmfs|beegfs|weka|\[error\]"
+)
+#: Any device on the PCI bus, and the layers for disks, networks and memory.
+_OTHER_PART: Final = re.compile(
+    r"\b[0-9a-f]{4}:[0-9a-f]{2}:[0-9a-f]{2}\.[0-7]|\[drm|bnxt|rdma|\b(?:bond|eth|en[ops]|md|ata)\d"
+    r"|raid|multipath|\bnfs|rpc|ceph|cifs|\bnmi\b|\bmce\b|\bedac|\baer\b|\bdmar|amd-vi|iommu|smmu"
+    r"|^sd \d|scsi|\dsas|btrfs|\bxfs|ext4|\bzfs|jbd2|memory|\bcpu|thermal"
+)
+#: Plain searches, which are many times faster than a pattern, choose the lines for `_TROUBLE`.
+_STEMS: Final = (
+    *("err", "fail", "fault", "not", "n't", "unable", "time", "lost", "hang", "hung", "stuck"),
+    *("corr", "abort", "reset", "bad", "broken", "dead", "crit", "exce", "assert", "fatal", "kill"),
+    *("panic", "unrec", "unhealthy", "abnormal", "illegal", "malicious", "degraded", "out", "nmi"),
+    *("fffffff", "nvrm", "+0x", "bug", "warning", "[#", "call trace", "(first)", "aer_", "oom"),
+    *("no usable", "no available", "core dumped"),
+)
+_TROUBLE: Final = re.compile(
+    r"errors?\b|(?<![a-z])(?:err\b|fail(?:ed|ure|ing|s)?\b|fault|could ?n[o']t|can(?:no|')t"
+    r"|unable to|timed? ?out|lost\b|h[au]ng\b|stuck|corrupt|uncorrect|abort|resett|bad\b|broken"
+    r"|dead\b|critical|exceeded|exception|assert|fatal|kill(?:ed|ing)|unrecover|unhealthy|abnormal"
+    r"|illegal|malicious|degraded|not (?:ready|respond|set in)|out of memory|oom\b|sending nmi"
+    r"|(?:gpu|engine|to|hard|chip) reset|without any active|response:0xf{8})|\(first\)|aer_status"
+    r"|\bno (?:usable|available)"
+)
+#: Trouble whatever part it is of. NVIDIA's driver is silent after its start, and the kernel prints
+#: its frames only with a fault. `RIP` is where a warning or an oops happened.
+_ALWAYS: Final = re.compile(
+    r"^nvrm: (?!.*(?:loading|serial number|persistence|received event|gpu at |vga|console))"
+    r"|\+0x\w+/0x\w+ \[nvidia|^rip: .{0,200} \[(?:amdgpu|mlx5_|ib_|efa|lustre|lnet)"
+    r"|^bug: |\[hardware error\]|error records from previous boot"
+)
+_STACK: Final = re.compile(r"^warning: cpu: |^call trace:|^rip: |\w\+0x\w+/0x")
+#: Settings, names of features, devices that training does not use, and what healthy drivers try.
+_HARMLESS: Final = re.compile(
+    r"harmless|ignor(?:ed|ing)|fall(?:ing|s)? ?back|deprecat|command line:|taint|optional"
+    r"|(?:\bno (?:\w+ ){0,2}|(?:^| )0 (?:\w+ ){0,2}|without )(?:error|failure)|rc = -2$"
+    r"|error (?:handl|report|record |injec|containment cap)|errors=|timeout(?:\s*=|\s+:| set| pol)"
+    r"|\bacpi\b|firmware bug|apparmor|\baudit\b|\busb|hci\b|hci_|bluetooth|wifi|\bwl|\bsnd_|\bhid"
+    r"|i2c|ucsi|edid|hdmi|backlight|crtc|regulatory|\beisa\b|^systemd|aspm|oom killer (?:en|dis)"
+    r"|\bdev(?:ice)? (?:fd|sr|loop)\d|\(loop\d|write_(?:zeroes|same)|\(discard\)|pat configur"
+    r"|failed to assign \[io|\[io .*assign|derive routing|tsc calibration|\(con state open\)"
+    r"|^\((?:ii|ww|--|==|\*\*)\) "  # the X server, whose stamps look like the kernel's
+)
+#: Further lines of a report of the bus or the memory, whose first line a rule has judged.
+_OF_A_REPORT: Final = re.compile(
+    r"\[hardware error\]|\bedac\b|\baer\b|aer_|error status/mask|: +\[ ?\d+\] \w|error of this ag"
+    r"|pcie bus error"
+)
+_CORRECTED: Final = re.compile(r"(?<!un)correct(?:ed|able)|\bce\b|machine check events")
+_NOT_CORRECTED: Final = re.compile(r"fatal|uncorr|recoverable|deferred|failed")
+
+
+def is_excerpt(source: Source) -> bool:
+    """Return whether a kernel log is a few chosen lines, and not that of a whole boot."""
+    text = source.head_text
+    return text.count("\n") <= EXCERPT_LINES_MAX and _BOOT not in text
+
+
+def unknown_of_kernel(source: Source, book: MessageBook) -> list[EvidenceLine]:
+    """Return the unknown trouble of the kernel itself and of the parts that training needs."""
+    is_bare = not has_prefixes(source.head_text)
+    is_chosen = is_excerpt(source)
+    # NVIDIA's bug report has the output of many programs, and the kernel's lines with a prefix.
+    takes_any_line = is_bare and BUG_REPORT not in source.head_text
+    rules = KernelLog(bare=is_bare, book=book)
+    boot_t: float | None = None
+    has_corrected = False
+    found = []
+    for line in _sampled_lines(source):
+        text = line.text
+        if _BOOT not in text and not any(map(text.lower().__contains__, _STEMS)):
+            continue
+        record = (
+            split_record(text) or split_wrapped(text) or split_record(text, bare=takes_any_line)
+        )
+        if record is None or is_program_report(text):
+            continue
+        if record.message.startswith(_BOOT):
+            boot_t = record.t or 0.0
+        said = without_mentions(record.message).lower().strip()
+        if _OF_A_REPORT.search(said) and not _NOT_CORRECTED.search(said):
+            has_corrected |= _CORRECTED.search(said) is not None
+        if not _is_trouble(said, is_chosen=is_chosen, is_probing=_is_probing(record, boot_t)):
+            continue
+        is_excused = "xid" in said or _HARMLESS.search(said)
+        if not (is_excused or rules.feed(text) or book.find("kernel", record.message)):
+            found.append((said, line))
+    return [
+        line
+        for said, line in found
+        if not (has_corrected and _OF_A_REPORT.search(said)) or _NOT_CORRECTED.search(said)
+    ]
+
+
+def fatal_lines_of_tools(source: Source) -> list[EvidenceLine]:
+    """Return the lines of a terminal session in which a command, not the kernel, has given up.
+
+    A journal's services and the many probes of a bug report fail on healthy machines too.
+    """
+    if BUG_REPORT in source.head_text or not has_prefixes(source.head_text):
+        return []
+    return [
+        line
+        for line in _sampled_lines(source)
+        if not (split_record(line.text) or stamp(line.text))
+        and says_fatal(line.text)
+        and says_failure(line.text)
+        and not split_wrapped(line.text)
+    ]
+
+
+def _sampled_lines(source: Source) -> list[EvidenceLine]:
+    """Return one line of each form, and the last different lines, in their order."""
+    last = ((line.line, line.text) for line in islice(different_lines(source), LAST_LINES_MAX))
+    return [
+        EvidenceLine(line=number, text=text[:LINE_CHARS_MAX].strip(), file=source.file)
+        for number, text in sorted(dict(chain(source.unread.forms, last)).items())
+    ]
+
+
+def _is_probing(record: KernelRecord, boot_t: float | None) -> bool:
+    if record.t is None:
+        return boot_t is not None
+    return record.t - (boot_t or 0.0) < PROBING_SECONDS
+
+
+def _is_trouble(said: str, *, is_chosen: bool, is_probing: bool) -> bool:
+    if _ALWAYS.search(said):
+        return True
+    if not _TROUBLE.search(said):
+        return (is_chosen or not is_probing) and bool(_STACK.search(said) or says_fatal(said))
+    if is_chosen or _MAIN_PART.search(said):
+        return True
+    return not is_probing and bool(_OTHER_PART.search(said) or says_fatal(said))

@@ -1,0 +1,244 @@
+"""The text that `outrider inspect` prints: what broke, where and how certain, why, what to do."""
+
+import re
+from typing import Final
+
+import click
+
+from detectors.inspect.answer import Answer
+from detectors.inspect.findings import Finding
+from detectors.inspect.kernel.program_xids import is_open_gpu_error
+from detectors.inspect.output.jobs_table import jobs_table
+from outrider.catalogue import FAULTS
+from outrider.explain.entries import REPAIRS
+from outrider.shell_commands import fill_in, outrider_command
+from outrider.signals import Subject
+from outrider.user_text import on_one_line
+
+_COLOURS: Final = {"restart": "red", "drain": "red", "page": "yellow", "watch": "cyan"}
+#: Lines of evidence and next steps that are printed; the JSON output has all lines that are kept.
+_LINES_SHOWN: Final = 3
+_STEPS_SHOWN: Final = 3
+#: Files for which a doubt about the answer is printed.
+_DOUBTS_SHOWN: Final = 5
+#: Control characters of a log must not reach the terminal.
+_CONTROL: Final = dict.fromkeys([*range(9), *range(10, 32), 127])
+#: Culprits that are parts of machines.
+_PARTS: Final = frozenset({"gpu", "node", "nic", "link"})
+#: Repairs that do not say what to do first.
+_GENERAL_REPAIRS: Final = ("investigate", "fix_app", "fix_data", "fix_storage", "replace_part")
+#: Tools that take no bus address for a network card, and the folder of sysfs with its name.
+_NIC_FOLDERS: Final = {"ibstat": "infiniband", "ethtool": "net"}
+_BUS_ADDRESS: Final = re.compile(r"[0-9a-f]{4,8}:[0-9a-f]{2}:[0-9a-f]{2}\.[0-7]")
+#: What to do with the machine before its repair, by response.
+_FIRST: Final = {
+    "restart": "Take the node out of service and start the job again without it; then ",
+    "drain": "Give the node no new work; then ",
+}
+
+
+def print_answer(answer: Answer, *, show_all: bool) -> None:
+    """Print the findings to standard output, and the doubts about them to standard error."""
+    shown = answer.shown(show_all=show_all)
+    if not shown and len(answer.jobs) < 2:
+        print_harmless(answer.findings)
+    _print_findings(shown)
+    if len(answer.jobs) > 1:
+        for line in jobs_table(answer.jobs):
+            click.echo(on_one_line(line.translate(_CONTROL)))
+        click.echo()
+    if shown or (answer.file_count and answer.abstention is None):
+        _print_summary(shown, answer)
+    doubts = answer.doubts()
+    for doubt in doubts[:_DOUBTS_SHOWN]:
+        click.echo(f"outrider: note: {doubt}", err=True)
+    if len(doubts) > _DOUBTS_SHOWN:
+        more = len(doubts) - _DOUBTS_SHOWN
+        click.echo(f"outrider: note: the same holds for {more} more files", err=True)
+
+
+def _print_findings(findings: list[Finding]) -> None:
+    """Print the findings of the newest attempt or boot in full, and earlier ones in a line each.
+
+    The latest of the earlier ones is printed in full too if nothing since names a cause. Of several
+    jobs with one cause, the first stands for all.
+    """
+    newest = [found for found in findings if not found.data.earlier]
+    earlier = [found for found in findings if found.data.earlier]
+    if not any(found.needs_operator and not _lacks_cause(found) for found in newest):
+        latest = [found.data.earlier for found in earlier[:1]]
+        newest += [found for found in earlier if found.data.earlier in latest]
+        earlier = [found for found in earlier if found.data.earlier not in latest]
+    first_jobs: dict[tuple[str, ...], str | None] = {}
+    for found in sorted(newest, key=lambda found: found.data.unread_lines is not None):
+        if first_jobs.setdefault(found.cause_key, found.data.job) != found.data.job:
+            continue
+        if found.data.unread_lines is None:
+            _print_finding(found)
+        else:
+            _print_unread(found)
+    for found in earlier:
+        place = f"; {found.evidence[0].place}" if found.evidence else ""
+        facts = f"({found.fault}, {found.response}{place})"
+        click.echo(on_one_line(f"{_heading(found)} {facts}".translate(_CONTROL)))
+    if earlier:
+        click.echo()
+
+
+def _lacks_cause(found: Finding) -> bool:
+    return found.fault in ("job.rank_exit", "job.start_failed", "monitor.blind")
+
+
+def _heading(found: Finding) -> str:
+    """Return what has happened and where, after the job and the attempt or boot that it is of."""
+    names = [f"{key} {name}" for key, name in found.subject.names().items() if name != "unknown"]
+    place = f": {', '.join(names)}" if names else ""
+    return f"{_scope(found)}{found.title}{place}."
+
+
+def _scope(found: Finding) -> str:
+    job = f"Job {found.data.job}: " if found.data.job else ""
+    return job + (f"Earlier ({found.data.earlier}): " if found.data.earlier else "")
+
+
+def _print_unread(found: Finding) -> None:
+    title = found.headline or "Not everything could be read"
+    click.secho(on_one_line(f"{_scope(found)}{title}.".translate(_CONTROL)), fg="yellow", bold=True)
+    _print_field("why", found.explanation.removeprefix(f"{title}. ").translate(_CONTROL))
+    _print_evidence(found)
+    _print_next_steps(found)
+    click.echo()
+
+
+def _print_summary(shown: list[Finding], answer: Answer) -> None:
+    files = f"{answer.file_count} file{'s' * (answer.file_count != 1)} ({', '.join(answer.kinds)})"
+    if count := sum(found.data.unread_lines is None for found in shown):
+        click.secho(f"{count} incident{'s' * (count != 1)} in {files}", dim=True)
+    elif shown:
+        return
+    elif answer.is_complete:
+        click.echo(f"{click.style('No incident that needs action', fg='green')} in {files}.")
+    else:
+        text = f"Not everything could be read. Nothing was found in the rest: {files}."
+        click.secho(text, fg="yellow")
+
+
+def print_harmless(findings: list[Finding]) -> None:
+    """Print what was understood and needs no action, such as a job that reached its time limit."""
+    for one in findings[:_LINES_SHOWN]:
+        click.echo(f"{one.explanation} ({one.fault})".translate(_CONTROL))
+        _print_evidence(one)
+        if one.data.advice:
+            _print_next_steps(one)
+
+
+def _print_finding(one: Finding) -> None:
+    what = click.style(_heading(one).translate(_CONTROL), fg=_COLOURS.get(one.response))
+    click.echo(f"{click.style(what, bold=True)} {_certainty(one)}")
+    why = one.explanation.removeprefix(f"{one.headline}.").strip()
+    if why:
+        _print_field("why", why.translate(_CONTROL))
+    _print_evidence(one, label="" if why else "why")
+    action = _action(one)
+    _print_field("now", action)
+    if not one.decisive and one.state == "open" and (more := _settles(one)):
+        _print_field("to be sure", more)
+    _print_next_steps(one, done=action)
+    of_class = f"{one.fault}, " if one.data.message else ""
+    facts = f"{of_class}response {one.response}, culprit {one.culprit}"
+    _print_field(
+        "more", f"{outrider_command('explain', one.data.message or one.fault)}   ({facts})"
+    )
+    click.echo()
+
+
+def _certainty(one: Finding) -> str:
+    if one.state == "resolved":
+        return "It healed within the log."
+    if one.decisive:
+        return "Certain."
+    return "Possible." if one.culprit == "none" or one.response == "watch" else "Likely."
+
+
+def _action(one: Finding) -> str:
+    """Return what an operator does first."""
+    is_quiet = one.response in ("ignore", "watch")
+    is_undecided = one.fault.startswith("job.loss") or bool(one.headline and is_open_gpu_error(one))
+    if (
+        one.state == "open"
+        and is_quiet
+        and (is_undecided or one.prevents_healthy_verdict)
+        and one.next_steps
+    ):
+        return one.next_steps[0]
+    if one.state == "resolved" or is_quiet:
+        return "Nothing. Look again if it happens more often."
+    repair = _advice(one) or REPAIRS[one.repair]
+    if one.culprit in _PARTS and one.response in _FIRST:
+        return f"{_FIRST[one.response]}{repair}."
+    again = ". Start the job again" if one.response == "restart" else ""
+    return f"{repair[:1].upper()}{repair[1:]}{again}."
+
+
+def _advice(one: Finding) -> str | None:
+    """Return the first step where the repair's name says too little, as part of a sentence."""
+    known = FAULTS[one.fault]
+    if one.repair not in _GENERAL_REPAIRS and not one.headline:
+        return None
+    is_to_find = one.repair == "investigate" and one.culprit == known.culprit
+    if one.next_steps and one.next_steps != known.first_commands:
+        step = one.next_steps[0]
+    elif known.advice and (one.repair == known.repair or is_to_find):
+        step = known.advice[0]
+    else:
+        return None
+    return f"{step[:1].lower()}{step[1:]}".rstrip(".")
+
+
+def _settles(one: Finding) -> str | None:
+    """Return which further source would confirm or refute a finding."""
+    if one.culprit in ("app", "data"):
+        return None
+    if one.headline and not (one.culprit in ("gpu", "link") and "hardware" not in one.layers):
+        return None  # a message has its own advice
+    where = f"of {one.subject.node or 'that machine'}"
+    if "hardware" not in one.layers:
+        return f"inspect the kernel log {where} too: dmesg -x | outrider inspect -"
+    if one.culprit in ("link", "nic", "switch"):
+        return "compare with the port at the other end: the end with errors of its own is faulty"
+    if one.fault.startswith("gpu."):
+        return "see whether it comes back on this GPU with another program"
+    return None
+
+
+def _print_field(label: str, text: str, *, dim: bool = False) -> None:
+    click.secho(f"  {label:10} {on_one_line(text)}", dim=dim or None)
+
+
+def _print_next_steps(one: Finding, done: str = "") -> None:
+    steps = [step for step in one.next_steps if step[1:].rstrip(".") not in done]
+    for number, step in enumerate(steps[:_STEPS_SHOWN]):
+        _print_field(
+            "" if number else "next", step if one.headline else _with_names(step, one.subject)
+        )
+
+
+def _with_names(step: str, subject: Subject) -> str:
+    """Replace NODE, GPU, PCI, NIC, MOUNT and JOB in a command by the names that are known."""
+    known = subject.names()
+    # The driver's tools take a bus address for a GPU as well, but not that of an NVSwitch.
+    if subject.pci is not None and subject.switch is None:
+        known.setdefault("gpu", f"{subject.pci}.0")
+    folder = _NIC_FOLDERS.get(step.partition(" ")[0])
+    if folder and _BUS_ADDRESS.fullmatch(subject.nic or ""):
+        step = re.sub(r"\bNIC\b", f"$(ls /sys/bus/pci/devices/{subject.nic}/{folder})", step)
+    return fill_in(step, known)
+
+
+def _print_evidence(one: Finding, label: str = "") -> None:
+    for number, line in enumerate(one.evidence[:_LINES_SHOWN]):
+        text = line.text[:200].expandtabs(8).translate(_CONTROL)
+        _print_field("" if number else label, f"{line.place}  {text}", dim=True)
+    count = one.data.unread_lines or len(one.evidence)
+    if (more := count - _LINES_SHOWN) > 0:
+        _print_field("", f".. {more} more line{'s' * (more != 1)}", dim=True)

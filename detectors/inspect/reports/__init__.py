@@ -1,0 +1,1 @@
+"""Analysis of what tools report about machines and jobs."""

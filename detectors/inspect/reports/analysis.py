@@ -1,0 +1,188 @@
+"""The kind `report`: the output of `nvidia-smi -q`, `dcgmi diag -j`, `sinfo` and other tools."""
+
+import re
+from collections.abc import Iterable, Sequence
+from dataclasses import replace
+from typing import Final
+
+from detectors.inspect.context import Context
+from detectors.inspect.findings import EvidenceLine, Finding, message_finding, soften
+from detectors.inspect.input.sources import HEAD_BYTES, Source
+from detectors.inspect.reports.machines import Report, by_files, by_prompts, reports_of
+from outrider.catalogue import RESPONSES
+from outrider.catalogue.message_book import Message
+from outrider.errors import InputError
+from outrider.parsers.text.host_outputs import HostLine, outputs_by_host, text_of
+from outrider.parsers.text.kernel_log_prefix import begins_as_kernel_message, is_kernel_log
+from outrider.parsers.tools.reports import (
+    ATTACHED_GPUS,
+    Field,
+    Reader,
+    ReportError,
+    is_of_hosts,
+    reader_of,
+)
+from outrider.parsers.tools.tool_outputs import read_tools, tools_in
+from outrider.signals import Subject
+
+#: A report of eight GPUs has 250 kB, and the accounting of 100,000 steps 10 MB.
+REPORT_BYTES_MAX: Final = 32 << 20
+#: No reader passes over more lines before its report.
+_LINES_ABOVE_MAX: Final = 6
+#: A prompt, the command that ran on all machines, or a fence of Markdown.
+_AROUND_OUTPUT: Final = re.compile(
+    r"|`{3}\w*|.{0,200}[$#%]|(?:.{0,200}[$#%] )?(?:pdsh|clush|ansible) .*"
+)
+
+#: The entry of a field that is not healthy, what the field is about, and its line.
+Reported = tuple[Message, Subject, EvidenceLine]
+
+
+def analyze(sources: Sequence[Source], context: Context) -> list[Finding]:
+    """Return one finding for each GPU, node or job that a report shows as not healthy.
+
+    Raises:
+        InputError: a file is not such a report, is too large, or has no result.
+    """
+    return judge([one for source in sources for one in _reports(source, context)], context)
+
+
+def judge(reports: Sequence[Report], context: Context) -> list[Finding]:
+    """Return the findings of reports; those of one file and one subject are joined."""
+    reports = [_with_gpu_count(report, context) for report in reports]
+    if not any(_faulty(report.fields, context) for report in reports):
+        return []
+    by_source: dict[Source, list[Reported]] = {}
+    for source, fields in by_files(reports, context):
+        by_source.setdefault(source, []).extend(
+            (
+                entry,
+                _subject(one, context),
+                EvidenceLine(line=one.line, text=one.text, file=source.file),
+            )
+            for entry, one in _faulty(fields, context)
+        )
+    return [one for reported in by_source.values() for one in by_subject(reported, context)]
+
+
+def by_subject(reported: Iterable[Reported], context: Context) -> list[Finding]:
+    """Return one finding for each subject: that of its gravest entry, with all its lines."""
+    order = {entry.name: place for place, entry in enumerate(context.messages.of("report"))}
+    subjects: dict[Subject, list[Reported]] = {}
+    for one in reported:
+        subjects.setdefault(one[1], []).append(one)
+    found = []
+    for subject, group in subjects.items():
+        group.sort(key=lambda one: (-RESPONSES.index(one[0].asks_for), order[one[0].name]))
+        gravest = message_finding(group[0][0], subject, [line for _, _, line in group])
+        found.append(replace(gravest, response=soften(gravest.response, context)))
+    return found
+
+
+def _reports(source: Source, context: Context) -> list[Report]:
+    if is_of_hosts(source.head_text):
+        outputs = outputs_by_host(_text(source))
+        source.is_understood = True
+        return [one for lines in outputs.values() for one in _reports_of_host(lines, source)]
+    text = source.head_text
+    read = reader_of(text) or (read_tools if tools_in(text) else None)
+    if read is None:
+        raise InputError("is not a report of nvidia-smi, dcgmi, sinfo or sacct", file=source.name)
+    text = _text(source)
+    fields, damage = _fields(read, text)
+    if not fields or (damage and read is read_tools and not _faulty(fields, context)):
+        raise InputError(damage or "is a report without any result", file=source.name)
+    if (damage := damage or _kernel_line_above(text)) and read is not read_tools:
+        source.note_gap(damage)
+    source.is_understood = True
+    return with_prompts(fields, text, source, context)
+
+
+def _fields(read: Reader, text: str) -> tuple[list[Field], str | None]:
+    """Return the fields of a text up to its damage, and what that is."""
+    fields: list[Field] = []
+    try:
+        for field in read(text):
+            fields.append(field)
+    except ReportError as error:
+        return fields, str(error)
+    return fields, None
+
+
+def _reports_of_host(lines: list[HostLine], source: Source) -> list[Report]:
+    """Return the reports in one machine's part of a file; warn of what else it has."""
+    host = lines[0].host
+    text = text_of(lines)
+    read = reader_of(text[:HEAD_BYTES]) if host else None
+    fields, damage = _fields(read, text) if read else ([], None)
+    if damage := damage or _kernel_line_above(text):
+        source.note_gap(f"the output of {host or 'no machine'}: {damage}")
+    others = [one for one in lines if not _AROUND_OUTPUT.fullmatch(one.text.strip())]
+    if not fields and (host or others):
+        _, number, said = (others or lines)[0]
+        whose = f" of {host}" if host else ""
+        source.note_gap(f"line {number}{whose} is no report, and was not read: {said[:200]!r}")
+    fields = [one._replace(line=lines[one.line - 1].number) for one in fields]
+    return [report.on(host) for report in reports_of(fields, source)]
+
+
+def _with_gpu_count(report: Report, context: Context) -> Report:
+    """Compare the GPUs that a report lists with those of the driver and of the site."""
+    source, fields = report
+    expected = context.expected_gpus or 0
+    count = next((one for one in fields if one.text.startswith(ATTACHED_GPUS)), None)
+    said = count.text.removeprefix(ATTACHED_GPUS) if count else ""
+    attached = int(said) if said.isdecimal() and len(said) < 6 else None
+    listed = max(
+        len({one.pci for one in fields} - {None}), len({one.gpu for one in fields} - {None})
+    )
+    wanted = expected if attached is None else attached
+    if listed < wanted and (listed or count):
+        is_chosen = listed == 1 and expected <= 1  # by `nvidia-smi -i`
+        (source.note if is_chosen else source.note_gap)(
+            f"the report at line {fields[0].line} lists {listed} of {wanted} GPUs, and says "
+            "nothing about the others: give a report of all GPUs"
+        )
+    if count is None or attached is None or attached >= expected:
+        return report
+    return Report(source, [*fields, count._replace(text=f"{count.text} of {expected} expected")])
+
+
+def _kernel_line_above(text: str) -> str | None:
+    """Return a warning if a line of the kernel stands where a report's command may."""
+    for number, line in enumerate(text.split("\n", _LINES_ABOVE_MAX)[:_LINES_ABOVE_MAX], 1):
+        if is_kernel_log(line) or begins_as_kernel_message(line):
+            return f"line {number} is the kernel's, and was not read: save the log apart"
+    return None
+
+
+def with_prompts(fields: list[Field], text: str, source: Source, context: Context) -> list[Report]:
+    """Return the reports of a text, with the machines that its prompts name."""
+    faulty = {field.line for _, field in _faulty(fields, context)}
+    return reports_of(by_prompts(fields, faulty, text, source, context), source)
+
+
+def _faulty(fields: Iterable[Field], context: Context) -> list[tuple[Message, Field]]:
+    """Return the fields that are not healthy, each after its entry."""
+    matches = ((context.messages.find("report", field.text), field) for field in fields)
+    return [
+        (match.message, one) for match, one in matches if match and match.message.role == "cause"
+    ]
+
+
+def _text(source: Source) -> str:
+    whole = bytearray()
+    for block in source.blocks():
+        whole += block
+        if len(whole) > REPORT_BYTES_MAX:
+            raise InputError(f"is a report of over {REPORT_BYTES_MAX >> 20} MiB", file=source.name)
+    return whole.decode("utf-8", "replace")
+
+
+def _subject(field: Field, context: Context) -> Subject:
+    if field.job:
+        return Subject(node=field.node, job=field.job)
+    node = field.node or context.node
+    if field.pci is None and field.gpu is None:
+        return Subject(node=node)
+    return context.gpu_subject(node=node, pci=field.pci, index=field.gpu)

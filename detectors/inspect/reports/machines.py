@@ -1,0 +1,99 @@
+"""Tell the machines of reports apart: by the prompts above them, or else by their files."""
+
+from collections.abc import Sequence
+from itertools import pairwise
+from typing import NamedTuple
+
+from detectors.inspect.context import Context
+from detectors.inspect.input.sources import Source
+from detectors.inspect.machine_labels import MachineLabels, file_names, listed
+from outrider.parsers.tools.reports import Field
+
+
+class Report(NamedTuple):
+    """The fields of one run of a tool on one machine; there is at least one."""
+
+    source: Source
+    fields: list[Field]
+
+    @property
+    def uuids(self) -> dict[str | None, str]:
+        """The UUID of each GPU by its address."""
+        return {one.pci: one.text for one in self.fields if "uuid: GPU-" in one.text}
+
+    def on(self, node: str | None) -> "Report":
+        """Return the report with a machine for the fields that name none."""
+        return Report(self.source, [one._replace(node=one.node or node) for one in self.fields])
+
+
+def reports_of(fields: Sequence[Field], source: Source) -> list[Report]:
+    """Return the reports that the fields of one text belong to."""
+    by_title: dict[int, list[Field]] = {}
+    for field in fields:
+        by_title.setdefault(field.title_line, []).append(field)
+    return [Report(source, own) for own in by_title.values()]
+
+
+def by_prompts(
+    fields: list[Field], faulty: set[int], text: str, source: Source, context: Context
+) -> list[Field]:
+    """Name machines by the prompts above their fields, or warn that they are not told apart.
+
+    Args:
+        faulty: the lines of fields that are not healthy.
+    """
+    if not faulty or fields[0].job or fields[0].node:
+        return fields
+    labels = MachineLabels()
+    labels.begin_file(source.name)
+    labels.begin_block(1, text.encode())
+    lines = sorted({one.title_line for one in fields if one.title_line} or faulty)
+    hosts = {line: labels.host_of(line, "") for line in lines}
+    is_named_later = bool(fields[0].title_line)  # by `by_files`
+    for note in labels.notes(is_node_known=is_named_later or context.node is not None):
+        source.note(note)
+    if len(set(hosts.values())) == 1:  # one prompt may be a container's
+        return fields
+    return [one._replace(node=hosts.get(one.title_line or one.line)) for one in fields]
+
+
+def by_files(reports: Sequence[Report], context: Context) -> list[Report]:
+    """Name machines by their files, where several reports of one tool name none."""
+    by_tool: dict[str, list[int]] = {}
+    for at, report in enumerate(reports):
+        if not any(one.node or one.job for one in report.fields):
+            is_whole = any(one.title_line for one in report.fields)
+            tool = "nvidia-smi -q" if is_whole else report.fields[0].text.split()[0]
+            by_tool.setdefault(tool, []).append(at)
+    names: dict[int, str] = {}
+    for places in by_tool.values():
+        rivals = [reports[at] for at in places]
+        if not _are_of_one_machine(rivals, context):
+            names |= zip(places, _names(rivals), strict=True)
+    if names:
+        reports[0].source.note(
+            f"machines are named by their files: {listed(dict.fromkeys(names.values()))}; if "
+            "these reports are of one machine, name its `node` in --context"
+        )
+    return [one.on(names[at]) if at in names else one for at, one in enumerate(reports)]
+
+
+def _are_of_one_machine(reports: Sequence[Report], context: Context) -> bool:
+    uuids = [report.uuids for report in reports]
+    gpus = {gpu for own in uuids for gpu in own.items()}
+    if len(gpus) > len(dict(gpus)):  # one address has two GPUs
+        return False
+    have_same_gpus = bool(gpus) and all(own == uuids[0] for own in uuids)
+    return len(reports) == 1 or context.node is not None or have_same_gpus
+
+
+def _names(reports: Sequence[Report]) -> list[str]:
+    """Return each report's file, with the line of its title if the file has several."""
+    files = file_names([report.source for report in reports])
+    shared = {one.source for one, after in pairwise(reports) if one.source is after.source}
+    return [
+        f"{files[one.source]}:{one.fields[0].title_line}"
+        if one.source in shared
+        else files[one.source]
+        for one in reports
+    ]

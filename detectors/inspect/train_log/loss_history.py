@@ -1,0 +1,71 @@
+"""Apply the rules about steps to loss histories: `trainer_state.json`, CSV, TensorBoard events."""
+
+from collections.abc import Sequence
+from dataclasses import replace
+
+from msgspec import UNSET
+
+from detectors.inspect.context import Context
+from detectors.inspect.findings import Finding
+from detectors.inspect.input.sources import Source
+from detectors.inspect.train_log.figures import Figures
+from detectors.inspect.train_log.loss_regressions import End
+from outrider.errors import InputError
+from outrider.parsers.text.rules import Record, Step
+from outrider.parsers.training.loss_history import (
+    HISTORY_BYTES_MAX,
+    Point,
+    is_finished,
+    read_histories,
+)
+from outrider.signals import StepPayload
+
+
+def analyze(sources: Sequence[Source], context: Context) -> list[Finding]:
+    """Return for each run the finding that explains its others.
+
+    Raises:
+        InputError: no file has a training loss.
+    """
+    found = []
+    errors = []
+    for source in sources:
+        try:
+            content = source.read(HISTORY_BYTES_MAX)
+            runs = read_histories(content, source.name)
+        except InputError as error:
+            errors.append(error)
+            continue
+        source.is_understood = True
+        end = End.REACHED if is_finished(content) else End.UNKNOWN
+        for name, points in runs.items():
+            found += _judge(name, points, end, source, context)
+    if len(errors) == len(sources):
+        raise errors[0]
+    for one in errors:
+        sources[0].note(f"skipped: {one}")
+    return found
+
+
+def _judge(
+    name: str, points: list[Point], end: End, source: Source, context: Context
+) -> list[Finding]:
+    figures = Figures(context, "history")
+    for point in points:
+        figures.step(_record(point), point.line, source.file)
+    prefix = f"Run {name}: " if name else ""
+    return [replace(one, explanation=prefix + one.explanation) for one in figures.findings(end)]
+
+
+def _record(point: Point) -> Record:
+    figures = StepPayload(
+        loss=point.loss,
+        grad_norm=UNSET if point.grad_norm is None else point.grad_norm,
+        lr=UNSET if point.lr is None else point.lr,
+        moving_target=point.has_moving_target,
+    )
+    text = f"step {point.step}: {point.name} {point.loss:.6g}"
+    if point.grad_norm is not None:
+        text += f", gradient norm {point.grad_norm:.4g}"
+    step = Step(number=point.step, figures=figures)
+    return Record(what="step", text=text, step=step)

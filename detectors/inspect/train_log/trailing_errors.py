@@ -1,0 +1,179 @@
+"""Explain the end of a job by a line that is no error by itself."""
+
+import re
+from dataclasses import replace
+from itertools import islice
+from typing import Final
+
+from detectors.inspect.context import Context
+from detectors.inspect.findings import EvidenceLine, Finding, message_finding
+from detectors.inspect.input.sources import Source
+from detectors.inspect.input.unknown_lines import unknown_before
+from detectors.inspect.input.unread import last_cut_traceback
+from detectors.inspect.train_log.frame_advice import exception_of
+from detectors.inspect.train_log.records import TrainingLog
+from outrider.parsers.text.prefixes import YEAR_UNKNOWN, origin
+from outrider.parsers.text.rules import first_record
+from outrider.parsers.training.job_messages import with_entry
+from outrider.parsers.training.scanner import GATES, parse_line
+from outrider.parsers.training.trailing_errors import (
+    LINE_CHARS_MAX,
+    LINES_AFTER_FAILURE_MAX,
+    LINES_AFTER_MAX,
+    Complaint,
+    entry_of_last_words,
+    entry_of_lost_worker,
+    most_telling,
+)
+from outrider.signals import Subject
+
+_QUOTED_CHARS_MAX: Final = 200
+#: Entries that say only how a process ended; None: the finding has no entry.
+_WITHOUT_CAUSE: Final = (None, "rank_aborted")
+#: NCCL prints the way of a system error through its source files, the innermost first. The groups
+#: name entries of the catalogue.
+_TRACE: Final = re.compile(
+    r"NCCL INFO \S{0,200}?(?:(?P<rdma>net_ib|ibvwrap)|(?P<shared_memory>shm)|(?P<socket>socket))"
+    r"[\w/]{0,30}\.(?:cc|cu|h):\d{1,5} -> 2\b"
+)
+
+
+def with_known_last_words(
+    found: list[Finding], log: TrainingLog, context: Context
+) -> list[Finding]:
+    """Name the cause of an exit that has none, or of a log's end without any finding."""
+    if found:
+        return [_explained(one, log, context) for one in found]
+    for source in () if log.has_ended_well() else log.sources:
+        end, _ = next(source.last_lines(), (0, ""))
+        if (said := _last_words(source, end + 1, None, log, context)) is not None:
+            return [said]
+        if (said := _above_cut_traceback(source, log, context)) is not None:
+            return [said]
+        if (said := _raised_by_last_line(source, log, context)) is not None:
+            return [said]
+        if (said := _of_destructor(source, log, context)) is not None:
+            return [said]
+    return []
+
+
+def _of_destructor(source: Source, log: TrainingLog, context: Context) -> Finding | None:
+    """Return the finding of a destructor's error which shows that its object was never built."""
+    for number, text in islice(source.last_lines(), LINES_AFTER_MAX):
+        if log.figures.has_steps():
+            continue
+        record = parse_line(text, book=log.messages)
+        if record and record.entry and any(map(text.__contains__, record.entry.even_if_ignored)):
+            line = EvidenceLine(line=number, text=record.text, file=source.file)
+            return message_finding(record.entry, context.rank_subject(record.rank), [line])
+    return None
+
+
+def _raised_by_last_line(source: Source, log: TrainingLog, context: Context) -> Finding | None:
+    """Return the finding of a traceback that is cut off right below the statement that raised."""
+    end, last = next((one for one in source.last_lines() if any(map(str.isalpha, one[1]))), (0, ""))
+    rank = origin(last).rank
+    traceback = log.last_tracebacks.get(source.file)
+    cut = traceback.exceptions[-1] if traceback and traceback.exceptions else None
+    frames = cut.frames[::-1] if cut and not cut.type else []
+    if not frames or not (raised := exception_of(frames[0])):
+        return None
+    if frames[0].code.removesuffix(" ..") not in last:
+        return None
+    record = first_record(raised, GATES, YEAR_UNKNOWN)
+    record = with_entry(record, raised, log.messages, YEAR_UNKNOWN, lambda: last)
+    if record is None or record.entry is None or record.entry.role != "cause":
+        return None
+    line = EvidenceLine(line=end, text=last.strip()[:LINE_CHARS_MAX], file=source.file)
+    more = f" The traceback is cut off below `{frames[0].code}` in {frames[0].place}."
+    return message_finding(record.entry, context.rank_subject(rank), [line], more)
+
+
+def _above_cut_traceback(source: Source, log: TrainingLog, context: Context) -> Finding | None:
+    """Return the finding of a specific complaint above a traceback that lacks its exception."""
+    lines = [one.evidence() for one in log.unread if one.file == source.file]
+    if (cut := last_cut_traceback(lines)) is None:
+        return None
+    said = _last_words(source, cut.line, None, log, context)
+    entry = log.messages.named(said.data.message or "") if said else None
+    if said is None or entry is None or entry.is_general:
+        return None
+    why = f"{said.explanation} The traceback below it is cut off before its exception."
+    return replace(said, explanation=why, evidence=(*said.evidence, cut))
+
+
+def _by_trace(one: Finding, log: TrainingLog) -> Finding:
+    """Name the part of NCCL in which an error without a warning began."""
+    failure = one.evidence[0]
+    source = next(each for each in log.sources if each.file == failure.file)
+    first = None
+    for number, text in (each for each in source.last_lines() if each[0] < failure.line):
+        # Devices that NCCL passes over leave traces too, before it chooses its network.
+        if failure.line - number > LINES_AFTER_FAILURE_MAX or "Using network" in text:
+            break
+        if trace := _TRACE.search(text[:LINE_CHARS_MAX]):
+            first = (trace.lastgroup, number, text.strip()[:LINE_CHARS_MAX])
+    if first is None:
+        return one
+    part, number, text = first
+    evidence = (EvidenceLine(line=number, text=text, file=source.file), *one.evidence)
+    return message_finding(log.messages.outcome(f"nccl_failed_in_{part}"), one.subject, evidence)
+
+
+def _explained(one: Finding, log: TrainingLog, context: Context) -> Finding:
+    if one.data.message == "nccl_failed_without_reason":
+        return _by_trace(one, log)
+    is_open = one.fault == "job.rank_exit" and one.is_vague and one.data.message in _WITHOUT_CAUSE
+    if not (is_open and one.evidence and one.state == "open"):
+        return one
+    first, *rest = one.evidence
+    # An error that is quoted before the exit counts only if it is near, as it does for an agent.
+    is_far = (
+        bool(rest)
+        and rest[0].file == first.file
+        and rest[0].line - first.line > LINES_AFTER_FAILURE_MAX
+    )
+    if is_far and parse_line(first.text, book=log.messages) is None:
+        first = rest[0]
+    sources = (source for source in log.sources if source.file == first.file)
+    said = (_last_words(source, first.line + 1, one, log, context) for source in sources)
+    return next(said, None) or _of_worker(one, log)
+
+
+def _of_worker(one: Finding, log: TrainingLog) -> Finding:
+    """Say which helper process has ended, if the first error is its owner's complaint."""
+    first = one.evidence[0]
+    source = next((each for each in log.sources if each.file == first.file), None)
+    if source is None:
+        return one
+    above = (text for number, text in source.last_lines() if number < first.line)
+    if (entry := entry_of_lost_worker(first.text, above, log.messages)) is None:
+        return one
+    found = message_finding(entry, one.subject, one.evidence)
+    return replace(found, is_vague=True, culprit=one.culprit, response=one.response)
+
+
+def _last_words(
+    source: Source, end: int, exit_found: Finding | None, log: TrainingLog, context: Context
+) -> Finding | None:
+    """Return the finding of the most specific, then the first complaint shortly above a line."""
+    # After the training's regular end, the job script is in control again, as it is before a step.
+    is_training = log.figures.has_steps() and not (exit_found and log.has_ended_well())
+    complaint = most_telling(
+        Complaint(entry, line.line, line.text)
+        for line in unknown_before(
+            source, end, LINES_AFTER_MAX + 1, log.messages, has_failed=exit_found is not None
+        )
+        if (entry := entry_of_last_words(line.text, log.messages)) is not None
+        and not (entry.before_steps and is_training)
+    )
+    if complaint is None:
+        return None
+    entry = complaint.entry
+    line = EvidenceLine(line=complaint.line, text=complaint.text, file=source.file)
+    subject = exit_found.subject if exit_found else Subject()
+    subject |= context.rank_subject(origin(line.text).rank)
+    evidence: tuple[EvidenceLine, ...] = (line, *(exit_found.evidence if exit_found else ()))
+    more = f' Its own words: "{line.text[-_QUOTED_CHARS_MAX:]}".' if entry.is_general else ""
+    more += " No progress follows this line."
+    return message_finding(entry, subject, list(dict.fromkeys(evidence)), more)

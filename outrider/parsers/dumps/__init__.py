@@ -1,0 +1,1 @@
+"""Parsers for flight records and stack dumps."""

@@ -1,0 +1,1 @@
+"""Parsers for what ranks, launchers and schedulers print, and for loss histories."""

@@ -1,0 +1,254 @@
+"""Rules for the start of a job, and for what launchers say about the end of a process.
+
+A launcher often names machine and process in lines of their own, below or above the line that says
+what happened: those give records `process_place`.
+
+Sources: Ray (`raylet`, `ray.exceptions`, memory monitor), XLA's coordination service, Open MPI
+(`orted`, `prted`, `mpirun`), DeepSpeed's `launch.py`, `kubectl describe` and Kubernetes' events;
+NCCL's `init.cc` and `socket.cc`; c10d's stores; gloo.
+"""
+
+from typing import Final
+
+from outrider.parsers.text.rules import Gates, Groups, gate, rule
+
+
+def _as_signal(groups: Groups) -> Groups:
+    """Write the signal that ended a process as its exit code."""
+    groups["exitcode"] = f"-{groups.pop('signal')}"
+    return groups
+
+
+_RAY: Final[Gates] = (
+    gate(
+        "node running low on memory",
+        rule(
+            "host_oom",
+            "node running low on memory",
+            r"low on memory(?:.{0,80}IP: (?P<node>[\d.]+))?",
+        ),
+    ),
+    gate(
+        "killed due to memory pressure",
+        rule("host_oom", "Workers", r"\b[1-9]\d{0,5} Workers \(tasks / actors\) killed"),
+    ),
+    gate("Memory on the node (IP: ", rule("process_place", "IP: ", r"\(IP: (?P<node>[\d.]{7,15})")),
+    gate("because its node has died", rule("node_failure", "node has died")),
+    gate(
+        "marked dead because the ",
+        rule("node_failure", "marked dead", r"(?:address|ip): (?P<node>[\w.-]{1,120})"),
+        rule("node_failure", "heartbeats"),
+    ),
+    gate("because its worker process has died", rule("killed", "worker process has died")),
+    gate(
+        "A worker died or was killed",
+        rule(
+            "killed",
+            "system error",
+            r"system error(?:.{0,800}Worker IP address: (?P<node>[\d.]+))?",
+        ),
+    ),
+    gate("\tip: ", rule("process_place", "\tip: ", r"^\s+ip: (?P<node>[\d.]{7,15})\s*$")),
+    gate("\tpid: ", rule("process_place", "\tpid: ", r"^\s+pid: (?P<pid>\d{1,9})\s*$")),
+    gate("   ip: ", rule("process_place", "ip: ", r"^\s+ip: (?P<node>[\d.]{7,15})\s*$")),
+)
+
+_JAX: Final[Gates] = (
+    gate(
+        "heartbeat timeout",
+        rule("peer_lost", "task:", r"/task:(?P<rank>\d{1,7})\b.{0,40}heartbeat timeout"),
+    ),
+    # Below a barrier's time-out, each task that did not reach it has a line.
+    gate(
+        "/job:jax_worker/",
+        rule(
+            "absent_rank",
+            "/task:",
+            r"(?:^|\s)/job:\w{1,40}/replica:\d{1,4}/task:(?P<ranks>\d{1,7})\s*$",
+        ),
+    ),
+    gate(
+        "Barrier timed out",
+        rule("start_failed", "PjRT_Client_Connect", r"Barrier timed out"),
+        rule("start_failed", "tasks_to_register", r"Barrier timed out"),
+        rule("barrier_timeout", "Barrier timed out"),
+    ),
+)
+
+_SLURM: Final[Gates] = (
+    gate(
+        " not responding",
+        rule(
+            "node_failure",
+            "odes ",
+            r"(?:error: |^)Nodes (?P<node>[\w.\[\],-]{1,120}) not responding",
+        ),
+    ),
+    gate(
+        "due to failure of node",
+        rule("node_failure", "of node ", r"due to failure of node (?P<node>[\w.-]{1,120})"),
+    ),
+)
+
+_MPI: Final[Gates] = (
+    gate("waiting for remainder of ranks", rule("barrier_timeout", "remainder of ranks")),
+    gate(
+        "processes exited with non-zero status",
+        rule("task_exit", "non-zero status", convert=lambda _: {"exitcode": "1"}),
+    ),
+    # MPICH's Hydra, which Intel MPI uses too. It prints a signal's number as the exit code.
+    gate(
+        "EXIT CODE: ",
+        rule("task_exit", "= ", r"= +EXIT CODE: (?P<signal>9|11|15)\b", convert=_as_signal),
+        rule("task_exit", "= ", r"= +EXIT CODE: (?P<exitcode>\d{1,3})"),
+    ),
+    gate(
+        "KILLED BY SIGNAL: ",
+        rule("task_exit", "= ", r"= +KILLED BY SIGNAL: (?P<signal>\d{1,2})", convert=_as_signal),
+    ),
+    gate("process has unexpectedly disconnected", rule("peer_lost", "MPI communication peer")),
+    gate("Horovod has been shut down", rule("teardown", "Horovod has been shut down")),
+    gate(
+        "exited on signal",
+        rule(
+            "task_exit",
+            "process rank",
+            r"process rank (?P<rank>\d{1,7}) with PID (?:(?P<pid>\d{1,9})|\S{1,12}) "
+            r"on node (?P<node>[\w.-]{1,120}) exited on signal (?P<signal>\d{1,2})",
+            convert=_as_signal,
+        ),
+    ),
+    gate(
+        "has lost communication with a remote daemon",
+        rule("node_failure", "lost communication"),
+    ),
+    gate(
+        "Remote daemon: ",
+        rule("node_failure", "on node", r"Remote daemon: .{0,60} on node (?P<node>[\w.-]{1,253})"),
+    ),
+)
+
+_DEEPSPEED: Final[Gates] = (
+    gate(
+        "exits with return code = ",
+        rule("elastic_exit", "return code", r"exits with return code = (?P<exitcode>-?\d{1,3})"),
+    ),
+)
+
+_LIGHTNING: Final[Gates] = (
+    gate(
+        "Child process with PID",
+        rule(
+            "elastic_exit",
+            "terminated with code",
+            r"PID (?P<pid>\d{1,9}) terminated with code (?P<exitcode>-?\d{1,3})",
+        ),
+    ),
+)
+
+_PADDLE: Final[Gates] = (
+    gate(
+        " status failed cmd ",
+        rule(
+            "elastic_exit",
+            "Container rank ",
+            r"Container rank (?P<rank>\d{1,7}) .{0,2000} code (?P<exitcode>-?\d{1,3}) log ",
+        ),
+    ),
+)
+
+_COMPOSER: Final[Gates] = (
+    gate(
+        "crashed with exit code",
+        rule(
+            "elastic_exit",
+            "Rank ",
+            r"Rank (?P<rank>\d{1,7}) crashed with exit code (?P<exitcode>-?\d{1,3})",
+        ),
+    ),
+)
+
+_KUBERNETES: Final[Gates] = (
+    gate(
+        "[DiskPressure]",
+        rule("pod_pressure", "condition", r"\[(?P<resource>DiskPressure)\]"),
+    ),
+    gate("Node: ", rule("process_place", "Node: ", r"^Node: {2,}(?P<node>[\w.-]{1,253})/")),
+    gate(
+        "System OOM encountered",
+        rule("host_oom", "System OOM", r"(?:node/(?P<node>[\w.-]{1,253}).{0,40})?System OOM"),
+    ),
+    gate(
+        "OOMKilling",
+        rule(
+            "host_oom", "Killed process", r"OOMKilling\s+node/(?P<node>[\w.-]{1,253}).{0,80}Killed"
+        ),
+    ),
+)
+
+#: Words of a failed attempt to connect that point to firewall, interface or address.
+_REFUSED: Final = (
+    r"(?P<why>No route to host|Connection refused|Network is unreachable"
+    r"|Name or service not known|Temporary failure in name resolution)"
+)
+
+#: A warning only says that the next address is tried, or that a library does without.
+_NO_WARNING: Final = r"^(?!.{0,60}(?:\[W|WARN)|.*:\d{1,7}: \w{0,60}Warning: )"
+
+_START: Final[Gates] = (
+    # Functions in a traceback that run only while the processes first connect.
+    *(
+        gate(name, rule("starting_frame", name, rf", in \w{{0,20}}{name}|\.{name}\w+\("))
+        for name in (
+            "init_process_group",
+            "_rendezvous_handler",
+            "_create_c10d_store",
+            "_initialize_workers",
+            "_verify_param",
+            "_verify_model",
+            "_sync_module_states",
+            "_sync_params_and_buffers",
+        )
+    ),
+    *(
+        gate(
+            text,
+            rule(
+                "port_in_use",
+                text,
+                _NO_WARNING + r".*?(?::(?P<port>\d{2,5}) .{0,30}?)?" + text,
+            ),
+        )
+        for text in ("ddress already in use", "EADDRINUSE", "another process is utilizing it")
+    ),
+    gate("no socket interface found", rule("start_failed", "no socket interface found")),
+    *(
+        gate(
+            text,
+            rule(
+                "peer_connect",
+                "onnect",
+                r"[Cc]onnect(?:ion)?(?:\(\))? to \[?(?P<peer>[\w.:%-]{1,60}?(?:<\d{1,5}>)?)"
+                r"\]?[ :,].{0,80}?" + _REFUSED,
+            ),
+        )
+        for text in ("No route to host", "Connection refused", "Network is unreachable")
+    ),
+    *(
+        gate(text, rule("start_failed", text, _NO_WARNING + "(?!.*(?:HTTP|urlopen))"))
+        for text in ("Name or service not known", "Temporary failure in name resolution")
+    ),
+)
+
+LAUNCHER_GATES: Final[Gates] = (
+    _RAY
+    + _JAX
+    + _SLURM
+    + _MPI
+    + _DEEPSPEED
+    + _LIGHTNING
+    + _COMPOSER
+    + _PADDLE
+    + _KUBERNETES
+    + _START
+)

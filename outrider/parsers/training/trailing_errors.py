@@ -1,0 +1,251 @@
+"""Find the complaint with which a log ends, for `outrider inspect` and for the agent.
+
+Shells, schedulers and libraries print many complaints after which a job goes on. Such a line names
+a cause only if the job ends right after it, and nothing else says why.
+"""
+
+import re
+from collections import deque
+from collections.abc import Iterable, Sequence
+from functools import cache
+from itertools import islice
+from typing import Final, NamedTuple
+
+from outrider.catalogue.message_book import Message, MessageBook
+from outrider.parsers.text.kernel_log_prefix import is_kernel_log
+from outrider.parsers.text.mentions import is_source_code, without_mentions
+from outrider.parsers.text.prefixes import origin
+from outrider.parsers.text.rules import TEXT_CHARS_MAX, Record
+from outrider.parsers.text.shell_reports import fatal_signal
+from outrider.parsers.training.error_rules import as_printed
+from outrider.signals import Signal
+
+#: Characters that are read of one line.
+LINE_CHARS_MAX: Final = 1000
+#: Lines between a complaint and the end of the log, or the report of an exit. A program that prints
+#: more has handled its error.
+LINES_AFTER_MAX: Final = 10
+#: Lines between an exit and the last line that says that something failed. If there is such a line,
+#: the complaint is that line or shortly above it.
+LINES_AFTER_FAILURE_MAX: Final = 60
+_LINES_READ: Final = LINES_AFTER_MAX + LINES_AFTER_FAILURE_MAX + 1
+#: A literal of this length does not occur in a line by chance.
+_TELLING_CHARS_MIN: Final = 24
+#: Records of a run's regular end, and of what Python prints when it exits.
+OF_THE_END: Final = ("finished", "done", "ignored_traceback", "ignored_exception")
+_PROGRESS: Final = ("step", "progress", *OF_THE_END)
+#: Records in which a launcher reports an exit.
+_EXITS: Final = ("elastic_exit", "task_exit", "pod_exit")
+#: Records of a rank's own failure. After one, its workers' pipes close as a matter of course.
+_FAILURES: Final = frozenset(
+    {"exception", "teardown", "watchdog_timeout", "nccl_error", "gloo_closed", "gloo_timeout"}
+)
+
+#: All patterns are for lines in lower case. These words say that a process ended or a part broke.
+_FATAL: Final = re.compile(
+    r"(?<!non-)(?<!not )(?<!non)\bfatal\b|\baborted\b|\baborting\b|core dumped|\bpanic(?:ked|:)"
+    r"|terminate called|\bunrecoverable|bad termination|error executing job|^f\d{4} "
+)
+_FAILED: Final = re.compile(
+    r"\berror\b(?! (?:handl|report|record|type|injec|rate))|\bfail(?:ed|ure|ing)\b|\bcould not\b"
+    r"|\bunable to\b|\bcannot\b|timed out|\btimeout\b(?!\W?[=:(]| set)|\blost\b|\bh[au]ng\b"
+    r"|\bno (?:usable|available)|\buncorrect|\bunhealthy|\bexceeded\b|\bxid \d|[:=] *nan\b"
+    r"|^\w{1,60}error\([\"']|\b(?:training|loss|run) (?:has )?diverged\b"
+    r"|sending nmi|\billegal\b|\bcorrupt|(?:^e\d{4} [\d:. ]{8,30}|: e )[\w/.-]{1,200}\.cc:\d+\] "
+)
+_INABILITY: Final = re.compile(r"\b(?:could not|unable to|cannot)\b")
+_OF_RESULTS: Final = re.compile(r"sav(?:e|ing)|writ(?:e|ing)|upload|checkpoint|ckpt|snapshot")
+#: An exception of any name, as Python prints it: `filelock._error.Timeout: `.
+_WITH_MODULE: Final = re.compile(r"(?:\[\w{1,20}\]: )?(?:[a-z_]\w{0,60}\.){1,6}[A-Z]\w{1,60}: ")
+#: An exception's type after other words or as `repr` prints it, and a root error of TensorFlow.
+_TYPE: Final = re.compile(
+    r"[a-z]Error ?: \S|^\w{1,60}Error\(|^\(\d\) [A-Z][\w ]{6,20}: "
+    r"|\b[Ee]xception\b[^:]{0,40}(?::\d{1,4})?: \S"
+)
+_ERRNO: Final = re.compile(r"(?<!\wError: )\[Errno (\d{1,3})\] ")
+#: What healthy programs and machines print, settings, fields and source code.
+_HARMLESS: Final = re.compile(
+    r"harmless|ignor(?:ed|ing)|fall(?:ing|s)? ?back|deprecat|will retry|retrying|warn|\binfo\b"
+    r"|\bdebug\b|(?:^|\[|: )[wi]\d{0,4} |(?:\bno (?:\w+ ){0,2}|\b0 |without )(?:error|failure)"
+    r"|(?:error|fail\w*)\"? ?[:=] ?(?:0\b|none|null|false)|command line:|not a git repo|^wandb: "
+    r"|: (?:no|n/a|0)\s*$|best[ _]\w+\W+nan|taint|\bacpi\b|apparmor|\baudit\b|\busb \d|rc = -2$"
+    r"|\bdev(?:ice)? (?:fd|sr|loop)\d|write_(?:zeroes|same)|\(discard\)|invalid subnqn"
+    r"|^\W*(?:\[rank\d+\]: *)?"
+    r"(?:(?:raise|except|if|def|return|import|from|export)\b|file \"|frame #)"
+    r"|\b(?:test|val\w{0,7}|train\w{0,3}|top-?[15]|absolute|squared?) error\W{1,4}\d+\.\d"
+    r"|\.{6} |^\W*[\w.-]+ ?= ?\S+$|^\$ |\b(?:will \w+|stops|exits) (?:on|at|if|when)\b"
+)
+
+
+def says_fatal(line: str) -> bool:
+    """Return whether a line says that a process has ended."""
+    return _FATAL.search(_said(line)) is not None
+
+
+def says_failure(line: str) -> bool:
+    """Return whether a line has the words of a failure, and none that excuse them."""
+    said = _said(line)
+    return bool(_FATAL.search(said) or _FAILED.search(said)) and not _HARMLESS.search(said)
+
+
+def is_only_a_notice(line: str) -> bool:
+    """Return whether a line says no more than that something other than a save was not possible."""
+    rest = _INABILITY.sub("", _said(line))
+    return not (_FATAL.search(rest) or _FAILED.search(rest) or _OF_RESULTS.search(rest))
+
+
+def is_own_failure(line: str) -> bool:
+    """Return whether a line says that something failed, and is no report of an exit."""
+    # The heading of torchrun's report, and the shell's report of another process.
+    return says_failure(line) and not (line.endswith(".py FAILED") or fatal_signal(line))
+
+
+def _said(line: str) -> str:
+    return without_mentions(line[:LINE_CHARS_MAX]).lower()
+
+
+def entry_of_last_words(line: str, book: MessageBook) -> Message | None:
+    """Return the entry of a complaint, or of an exception that a program logs without its type."""
+    said = without_mentions(as_printed(line[:LINE_CHARS_MAX]))
+    is_failure = says_failure(line) or _WITH_MODULE.match(said) or _has_type(said)
+    readings = [("exception.code", said), ("last_words", said)]
+    if is_failure and "[Errno " in said:
+        readings.append(("exception.code", _ERRNO.sub(_with_type, said, count=1)))
+    for form, text in readings:
+        found = book.find("job", text, form)
+        if not found or found.message.role != "cause" or found.message.is_catch_all:
+            continue
+        if is_failure or form == "last_words" or _is_whole_message(said, found.message):
+            return found.message
+    return None
+
+
+def entry_of_lost_worker(line: str, above: Iterable[str], book: MessageBook) -> Message | None:
+    """Return the entry of an exception which says only that a helper process has ended.
+
+    Args:
+        above: the lines above it, the nearest first. Only the frame that raised it counts.
+    """
+
+    @cache
+    def frame() -> str:
+        return next((one for one in islice(above, LINES_AFTER_MAX) if ".py" in one), "")
+
+    found = book.find("job", line[:LINE_CHARS_MAX], "last_words", frame)
+    return found.message if found and found.message.is_catch_all else None
+
+
+def _with_type(errno: re.Match[str]) -> str:
+    """Return an error number after the type of exception that Python raises for it."""
+    return f"{type(OSError(int(errno[1]), '')).__name__}: {errno[0]}"
+
+
+def _has_type(line: str) -> bool:
+    """Return whether a line passes on an exception or a status after words of its own."""
+    return bool(_TYPE.search(line)) and not (_HARMLESS.search(line.lower()) or is_source_code(line))
+
+
+def _is_whole_message(line: str, entry: Message) -> bool:
+    """Return whether a line without the words of a failure has enough of an exception's text."""
+    known = [text for text in entry.literals if text in line]
+    if matched := re.search(entry.pattern, line):
+        known.append(matched[0])
+    is_telling = any(len(text) >= _TELLING_CHARS_MIN for text in known)
+    return is_telling and not (_HARMLESS.search(line.lower()) or is_source_code(line))
+
+
+class Complaint(NamedTuple):
+    """A line that has an entry as last words, and its number in the log."""
+
+    entry: Message
+    line: int
+    text: str
+
+
+def most_telling(complaints: Iterable[Complaint]) -> Complaint | None:
+    """Return the most specific, then the first of some complaints."""
+    return min(
+        complaints,
+        key=lambda one: (one.entry.is_general, one.entry.is_wrapper, one.line),
+        default=None,
+    )
+
+
+class LastWords:
+    """Follows a growing log, and reports whenever the complaint at its end changes."""
+
+    def __init__(self, book: MessageBook) -> None:
+        self._book = book
+        self._lines = 0
+        self._recent: deque[Complaint] = deque(maxlen=_LINES_READ)
+        self._last_failure: int | None = None
+        self._reported: Complaint | None = None
+        self._has_failed = False
+        self._lost_worker: Complaint | None = None
+
+    def feed(self, block: bytes, records: Sequence[tuple[int, Record]], t: float) -> list[Signal]:
+        """Return the signals `rank_error` that withdraw an old complaint and report a new one.
+
+        Args:
+            block: the next whole lines. Those below the report of an exit are the launcher's.
+            records: what a `Scanner` has read of them.
+            t: when the agent read them, in seconds on its clock.
+        """
+        lines = block.removesuffix(b"\n").split(b"\n") if block else []
+        end = next((at for at, record in records if record.what in _EXITS), len(lines))
+        known = {at: record.what for at, record in records if end - _LINES_READ <= at < end}
+        progress = [at for at, what in known.items() if what in _PROGRESS]
+        if progress:
+            self._recent.clear()
+            self._last_failure = None
+        for at in range(max(0, end - _LINES_READ, *progress), end):
+            if at not in known:
+                self._read(lines[at].decode("utf-8", "replace"), self._lines + at)
+        self._note_first_failure(lines, records)
+        before = self._reported
+        self._reported = self._complaint_above(self._lines + end) or self._lost_worker
+        self._lines += len(lines)
+        if self._reported == before:
+            return []
+        changes = ((before, True), (self._reported, False))
+        return [_signal(one, t, is_withdrawn=is_old) for one, is_old in changes if one]
+
+    def _note_first_failure(
+        self, lines: Sequence[bytes], records: Sequence[tuple[int, Record]]
+    ) -> None:
+        """Keep the first failure since the last progress, if it is the loss of a worker."""
+        for at, record in records:
+            if record.what in _PROGRESS:
+                self._has_failed = record.what in OF_THE_END
+                self._lost_worker = None
+            elif record.what in _FAILURES and not self._has_failed:
+                self._has_failed = True
+                above = (lines[each].decode("utf-8", "replace") for each in reversed(range(at)))
+                if entry := entry_of_lost_worker(record.text, above, self._book):
+                    self._lost_worker = Complaint(entry, self._lines + at, record.text)
+
+    def _complaint_above(self, end: int) -> Complaint | None:
+        failure = self._last_failure
+        if failure is not None and end - failure <= LINES_AFTER_FAILURE_MAX:
+            end = failure + 1
+        return most_telling(
+            one for one in self._recent if 0 < end - one.line <= LINES_AFTER_MAX + 1
+        )
+
+    def _read(self, line: str, number: int) -> None:
+        text = line[:LINE_CHARS_MAX].strip()
+        if is_own_failure(text):
+            self._last_failure = number
+        if (entry := entry_of_last_words(text, self._book)) and not is_kernel_log(text):
+            self._recent.append(Complaint(entry, number, text))
+
+
+def _signal(complaint: Complaint, t: float, *, is_withdrawn: bool) -> Signal:
+    return Signal(
+        t=t,
+        kind="rank_error",
+        rank=origin(complaint.text).rank,
+        data={"last_words": complaint.entry.name, "withdrawn": is_withdrawn},
+        text=complaint.text[:TEXT_CHARS_MAX],
+        source="log",
+    )
