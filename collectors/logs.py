@@ -374,7 +374,7 @@ class Logs(Collector):
                 signal = msgspec.structs.replace(signal, rank=own_rank, source=self.name)
                 if signal.kind == "step":
                     step = signal
-                elif self._limiter.allow((signal.kind, record.what, job, own_rank), signal, now):
+                elif self._limiter.allow((signal.kind, record.kind, job, own_rank), signal, now):
                     signals.append(self._with_attempt(signal))
         if (
             step is not None

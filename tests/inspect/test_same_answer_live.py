@@ -338,7 +338,7 @@ def metrics_page(name: str, tmp_path: Path) -> Inspected:
 
 def is_step_log(case: Case) -> bool:
     """Return whether a log has step lines, starts of the job and nothing else."""
-    kinds = {record.what for _, record in Scanner().feed(case.text.encode())}
+    kinds = {record.kind for _, record in Scanner().feed(case.text.encode())}
     return "step" in kinds and kinds <= PROGRESS and "NVRM" not in case.text
 
 

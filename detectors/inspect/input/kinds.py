@@ -161,7 +161,7 @@ def _is_of_tools(text: str) -> bool:
     prose = "\n".join(line for line in lines if not _OF_A_TOOL.search(line))
     if has_failure(prose) or "%|" in text or any(map(is_machines, lines)):
         return False
-    kinds = {record.what for record in map(parse_line, lines) if record}
+    kinds = {record.kind for record in map(parse_line, lines) if record}
     return kinds <= {"address", "process_place", "connected"} and not _has_kernel_report(text)
 
 
@@ -238,7 +238,7 @@ def _is_stamped_job(lines: list[str]) -> bool:
 def _shows_training(lines: list[str]) -> bool:
     """Return whether one of the last lines is a step or an epoch."""
     records = map(parse_line, lines[-_EXCERPT_LINES_MAX:])
-    return any(one is not None and one.what in ("step", "progress") for one in records)
+    return any(one is not None and one.kind in ("step", "progress") for one in records)
 
 
 def _has_kernel_report(text: str) -> bool:

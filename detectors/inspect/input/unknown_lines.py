@@ -57,9 +57,9 @@ def unknown_before(
         record = parse_line(line.text, book=book)
         if record is None:
             found += [] if is_kernel_log(line.text) else [line]
-        elif record.what in OF_THE_END:
-            return found if has_failed and record.what in ("finished", "done") else []
-        elif record.what in ("step", "progress"):
+        elif record.kind in OF_THE_END:
+            return found if has_failed and record.kind in ("finished", "done") else []
+        elif record.kind in ("step", "progress"):
             break
     return found
 
@@ -77,16 +77,16 @@ def unknown_of_job(source: Source, book: MessageBook) -> list[EvidenceLine]:
     found = []
     for line in islice(different_lines(source), JOB_LINES_MAX):
         record = parse_line(line.text, book=book)
-        if (record is None or record.what == "task_exit") and says_bad_exit(line.text):
+        if (record is None or record.kind == "task_exit") and says_bad_exit(line.text):
             found.append(line)
         elif record is None:
             if not is_kernel_log(line.text) and says_failure(line.text):
                 found.append(line)
-        elif record.what == "ignored_traceback":  # it excuses its own lines, not those above it
+        elif record.kind == "ignored_traceback":  # it excuses its own lines, not those above it
             found = [one for one in found if says_bad_exit(one.text)]
-        elif record.what in OF_THE_END:
+        elif record.kind in OF_THE_END:
             return []
-        elif record.what in ("step", "progress"):
+        elif record.kind in ("step", "progress"):
             break
     return found[::-1]
 
@@ -106,7 +106,7 @@ def failures_before(
             is_own_failure(line.text) or (or_complaint and entry_of_last_words(line.text, book))
         ):
             yield line
-        if record is not None and record.what in ("step", "progress"):
+        if record is not None and record.kind in ("step", "progress"):
             break
 
 

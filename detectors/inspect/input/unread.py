@@ -87,7 +87,7 @@ def unread_finding(unread: Sequence[Unread], found: Sequence[Finding]) -> Findin
         data=FindingData(unread_lines=count),
     )
     records = [parse_line(line.text) for line in lines if HEADER not in line.text]
-    kinds = {record and record.what for record in records}
+    kinds = {record and record.kind for record in records}
     if _OF_NCCL not in lines[0].text or not kinds <= {"nccl_warn", "harmless"}:
         before = next(filter(None, (one.before_traceback for one in unread)), None)
         return blind if loud or before is None else _with_error_before(blind, before)

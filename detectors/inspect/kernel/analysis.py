@@ -248,7 +248,7 @@ def _keep_warnings(text: str, number: int, source: Source) -> None:
     from outrider.parsers.training.scanner import parse_line
 
     for at, line in enumerate(text.split("\n"), number):
-        if "NCCL WARN" in line and (record := parse_line(line)) and record.what != "harmless":
+        if "NCCL WARN" in line and (record := parse_line(line)) and record.kind != "harmless":
             source.unread.job.add(EvidenceLine(line=at, text=line.strip(), file=source.file))
         elif source.unread.job.count and "loss" in line and parse_line(line) is not None:
             source.unread.job = LineSample()

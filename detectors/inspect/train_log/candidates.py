@@ -195,6 +195,6 @@ def _keep_unread(log: TrainingLog, silent: list[Episode]) -> None:
 
 def _is_serious(one: LogRecord) -> bool:
     """Return whether a record is an error of CUDA or a serious warning of NCCL."""
-    if one.what == "ib_async":
+    if one.kind == "ib_async":
         return False  # an error of a port has a finding; its other events are no trouble
-    return one.what == "cuda_error" or "NCCL WARN" in one.record.text
+    return one.kind == "cuda_error" or "NCCL WARN" in one.record.text

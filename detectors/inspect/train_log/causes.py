@@ -90,11 +90,11 @@ def tier(one: LogRecord) -> int:
     """
     if one.cause is not None:
         return 2
-    if one.what in ("elastic_exit", "task_exit", "pod_exit"):
+    if one.kind in ("elastic_exit", "task_exit", "pod_exit"):
         return 0 if exit_code(one) in SECONDARY_EXITS else 1
-    if one.what == "cancelled":
+    if one.kind == "cancelled":
         return 2 if one.details.kind in ("node_failure", "oom") else 0
-    return _TIER.get(one.what, 0)
+    return _TIER.get(one.kind, 0)
 
 
 def exit_code(one: LogRecord) -> int | None:
@@ -187,7 +187,7 @@ def _says_more(one: LogRecord, first: LogRecord) -> bool:
         return False
     is_near = one.file == first.file and 0 < one.line - first.line <= _LINES_BESIDE
     is_own = first.cause.is_catch_all and first.cause.fault == "job.app_error"
-    is_open = first.what != "cuda_error" and not (is_own and first.cause.culprit is None)
+    is_open = first.kind != "cuda_error" and not (is_own and first.cause.culprit is None)
     return is_near and is_open and one.record.rank in (None, first.record.rank)
 
 
@@ -195,17 +195,17 @@ def _is_reason_for(one: LogRecord, first: LogRecord) -> bool:
     """Return whether a later record gives the reason for the first one."""
     if _says_more(one, first):
         return True
-    if one.what not in _REASONS:
+    if one.kind not in _REASONS:
         return False
-    if first.what in _WITHOUT_REASON or "unknown error" in (first.details.error or ""):
+    if first.kind in _WITHOUT_REASON or "unknown error" in (first.details.error or ""):
         return True
-    if first.what != "exception" or (first.cause and first.cause.fault.startswith("gpu.")):
+    if first.kind != "exception" or (first.cause and first.cause.fault.startswith("gpu.")):
         return False
     # PyTorch wraps the errors of workers, replicas and scripts, and prints them below its own.
     is_below = one.file == first.file and 0 < one.line - first.line <= _LINES_BESIDE
     is_wrapped = is_below and first.details.type == "RuntimeError"
     is_wrapped = is_wrapped or (first.details.message or "").startswith("Caught ")
-    return one.what == "slurm_oom" or (is_wrapped and one.record.rank == first.record.rank)
+    return one.kind == "slurm_oom" or (is_wrapped and one.record.rank == first.record.rank)
 
 
 def place(one: LogRecord, episode: Episode, log: TrainingLog, context: Context) -> Subject:
@@ -326,7 +326,7 @@ def is_root(
         return False
     if one.stamp is None or waits[0].stamp is None:
         return True
-    unprovoked = one.what in HARD or one.what == "segfault" or is_crash(one)
+    unprovoked = one.kind in HARD or one.kind == "segfault" or is_crash(one)
     return one.stamp - waits[0].stamp <= (LATE_SECONDS if unprovoked else SLACK_SECONDS)
 
 
@@ -350,7 +350,7 @@ _ERRORS_OF_SAVES: Final = ("RuntimeError", "OSError", "PermissionError", "Checkp
 
 def independent_error(one: LogRecord) -> str | None:
     """Return the kind of an error that no other rank's failure brings about, or None."""
-    if one.what == "cuda_oom":
+    if one.kind == "cuda_oom":
         return "memory"
     if "uncorrectable ecc" in (one.details.error or "").lower():
         return "ecc"
@@ -362,7 +362,7 @@ def _on_other_ranks(one: LogRecord, rank: int | None, episode: Episode) -> dict[
     """Return the first record of each other rank that has the same error."""
     kind = independent_error(one)
     same: dict[int, LogRecord] = {}
-    for other in episode.of(one.what) if rank is not None and tier(one) == 2 else ():
+    for other in episode.of(one.kind) if rank is not None and tier(one) == 2 else ():
         is_same = (
             independent_error(other) == kind
             if kind
@@ -411,7 +411,7 @@ def cause_finding(one: LogRecord, episode: Episode, log: TrainingLog, context: C
             advice = _advice(entry, one.details.message or "", frames)
             entry = msgspec.structs.replace(entry, advice=advice)
         return _by_entry(one, entry, subject, evidence, cascade, episode, log, context)
-    match one.what:
+    match one.kind:
         case "pod_pressure":
             return outcome_finding(_eviction(one), subject, evidence, context, cascade)
         case "killed":
@@ -489,7 +489,7 @@ def _about_traceback(
     """Return where an exception was raised and how its traceback ends, and its frames."""
     is_wrapper = one.cause is not None and one.cause.is_wrapper
     first = chain[1] if is_wrapper and one is chain[0] and len(chain) > 1 else one
-    frames = first.frames if first.what == "exception" else ()
+    frames = first.frames if first.kind == "exception" else ()
     where = where_raised(frames)
     if own_words(chain[-1]) == own_words(one):
         return where, frames
@@ -513,11 +513,11 @@ def _chain(first: LogRecord, episode: Episode) -> list[LogRecord]:
         is_own = (one.file, one.record.rank) == (first.file, first.record.rank)
         if not is_own or one.line <= first.line:
             continue
-        if one.what == "chained_frame":
+        if one.kind == "chained_frame":
             if one.line - chain[-1].line > _LINES_BESIDE:
                 break
             is_announced = True
-        elif one.what not in FRAMES:
+        elif one.kind not in FRAMES:
             if not is_announced or one.line - chain[-1].line > _WRAPPED_LINES_MAX:
                 break
             if _announces(chain[-1]) and one.cause is None:
@@ -531,7 +531,7 @@ def own_words(one: LogRecord) -> str:
     """Return what a line says, without its prefixes, as a quotation."""
     details = one.details
     said = details.error or details.message or one.record.text.strip()
-    if one.what == "exception":
+    if one.kind == "exception":
         said = ": ".join(filter(None, (details.type, details.message)))
     elif "NCCL WARN " in one.record.text:
         said = one.record.text.partition("NCCL WARN ")[2]
@@ -563,7 +563,7 @@ def _by_entry(
 ) -> Finding:
     """Return the finding of a line's entry, with what the other lines add to it."""
     found = entry_finding(one, entry, subject, evidence, cascade)
-    if one.what == "nan_local":
+    if one.kind == "nan_local":
         return _nan(one, episode, subject, evidence, context)
     if entry.fault == "job.snapshot_failed":
         return _with_culprit_of_save(found, one)
@@ -614,13 +614,13 @@ def start_finding(
     one: LogRecord, subject: Subject, evidence: Evidence, context: Context
 ) -> Finding:
     """Return the finding about processes that could not connect at the start of a job."""
-    if one.what == "port_in_use":
+    if one.kind == "port_in_use":
         port = f" It is port {one.details.port}." if one.details.port else ""
         return outcome_finding("port_in_use", subject, evidence, context, port)
     if (entry := one.record.entry) is not None and entry.role == "cause":
         return entry_finding(one, entry, subject, evidence)
     peer = (one.details.peer or "").partition("<")[0]
-    why = one.details.why or ("no usable interface" if one.what == "config_network" else "")
+    why = one.details.why or ("no usable interface" if one.kind == "config_network" else "")
     more = (f" They tried to reach {peer}." if peer else "") + (f" Reason: {why}." if why else "")
     return outcome_finding("processes_not_connected", subject, evidence, context, more)
 
@@ -692,9 +692,9 @@ def _is_in_save(one: LogRecord, episode: Episode) -> bool:
 
     The callers of an error of storage may stand below it, in the traceback of what it caused.
     """
-    below = _LINES_BESIDE if one.what == "storage_error" else 0
+    below = _LINES_BESIDE if one.kind == "storage_error" else 0
     text = one.record.text
-    is_named = "while serializing" in text or (one.what == "storage_error" and "heckpoint" in text)
+    is_named = "while serializing" in text or (one.kind == "storage_error" and "heckpoint" in text)
     return is_named or any(
         frame.file == one.file and -below < one.line - frame.line <= _LINES_BESIDE
         for frame in episode.of("saving_frame")

@@ -150,7 +150,7 @@ def find_hang(episode: Episode, log: TrainingLog, context: Context) -> Finding |
         return _no_suspect(waits, evidence or [one.evidence() for one in stuck[:4]], log, context)
     lines = [*_last_phases(suspects, log), *episode.records, *episode.progress]
     own = [
-        one.evidence() for one in lines if one.record.rank in suspects and one.what not in _TIMEOUTS
+        one.evidence() for one in lines if one.record.rank in suspects and one.kind not in _TIMEOUTS
     ]
     if _reason(own) is None and waits:
         own += last_lines(log, suspects[0], waits[0])
@@ -208,7 +208,7 @@ def _last_phases(suspects: list[int], log: TrainingLog) -> list[LogRecord]:
     """
     last = {one.record.rank: one for one in log.progress if one.record.rank in suspects}
     ended = ("saved", "resumed", "attempt", "fresh_start")
-    return [one for one in last.values() if one.what not in ended]
+    return [one for one in last.values() if one.kind not in ended]
 
 
 def _suspects(
@@ -222,7 +222,7 @@ def _suspects(
 ) -> tuple[list[int], str]:
     """Return the odd ranks and how they are known, the surest source first."""
     for kinds, how in _REPORTS:
-        ranks = sorted({rank for one in reports if one.what in kinds for rank in one.details.ranks})
+        ranks = sorted({rank for one in reports if one.kind in kinds for rank in one.details.ranks})
         if ranks and _are_few(ranks, log, context):
             return ranks, how
     if head is not None and not head.missing and _are_few(list(head.ranks), log, context):
@@ -247,7 +247,7 @@ def _suspects(
 
 def _behind(waits: list[LogRecord]) -> list[int]:
     """Return the ranks that timed out in an earlier collective than most of their one group."""
-    timed_out = [one for one in waits if one.what in ("watchdog_timeout", "watchdog_status")]
+    timed_out = [one for one in waits if one.kind in ("watchdog_timeout", "watchdog_status")]
     if len({one.details.group for one in timed_out} - {None}) > 1 or any(
         one.details.op in ("SEND", "RECV", "COALESCED") for one in timed_out
     ):
@@ -448,7 +448,7 @@ def _status(one: LogRecord) -> int | None:
 
     A queue pair that cannot be connected in time counts as a retry that ran out.
     """
-    if one.what == "ib_call" and "imed out" in (one.details.error or ""):
+    if one.kind == "ib_call" and "imed out" in (one.details.error or ""):
         return RETRIES_EXCEEDED
     return one.details.status
 
@@ -474,7 +474,7 @@ def find_recovered_errors(episode: Episode, log: TrainingLog, context: Context) 
         "ib_completion", "ib_async", "ib_recovery", "ib_call", "peer_reset", "peer_closed"
     )
     serious = [
-        one for one in events if one.what in ("ib_completion", "ib_recovery") or _is_bad_event(one)
+        one for one in events if one.kind in ("ib_completion", "ib_recovery") or _is_bad_event(one)
     ]
     if not serious:
         return []
@@ -489,7 +489,7 @@ def find_recovered_errors(episode: Episode, log: TrainingLog, context: Context) 
         else ""
     )
     down = [one for one in events if _is_bad_event(one)]
-    up = [one for one in events if one.what == "ib_async" and "active" in (one.details.event or "")]
+    up = [one for one in events if one.kind == "ib_async" and "active" in (one.details.event or "")]
     return [
         finding(
             "link.errors",
@@ -507,7 +507,7 @@ def find_recovered_errors(episode: Episode, log: TrainingLog, context: Context) 
 
 
 def _is_bad_event(one: LogRecord) -> bool:
-    return one.what == "ib_async" and any(
+    return one.kind == "ib_async" and any(
         word in (one.details.event or "").lower() for word in ("err", "fatal", "down")
     )
 
@@ -579,7 +579,7 @@ def _is_starting(
     """
     if log.figures.has_steps() or len({one.local for one in hard}) > 2 or context.inventory:
         return False
-    is_connecting = bool(hard) and all(one.record.what == "ib_call" for one in hard)
+    is_connecting = bool(hard) and all(one.record.kind == "ib_call" for one in hard)
     return is_connecting or bool(episode.of("connecting_frame"))
 
 
@@ -785,7 +785,7 @@ def _lost_peer(lines: list[Complaint], log: TrainingLog, context: Context) -> Fi
     Survivors that give up look dead too, so the earliest line decides where the complaints do not.
     """
     kinds = ("peer_closed", "peer_reset", "gloo_closed", "peer_connect")
-    closed = [one for one in lines if one.record.what in kinds and one.remote]
+    closed = [one for one in lines if one.record.kind in kinds and one.remote]
     if not closed:
         return None
     # A rank that cannot connect closes its other connections, and their peers report that.
@@ -795,7 +795,7 @@ def _lost_peer(lines: list[Complaint], log: TrainingLog, context: Context) -> Fi
         return start_finding(closed[0].record, subject, evidence, context)
     first = closed[0]
     remotes = {one.remote for one in closed}
-    accused = None if first.record.what == "gloo_closed" else _most_reported(closed)
+    accused = None if first.record.kind == "gloo_closed" else _most_reported(closed)
     peer = accused if accused in remotes else first.remote
     assert peer is not None
     named = None if _is_address(peer) else peer
@@ -803,7 +803,7 @@ def _lost_peer(lines: list[Complaint], log: TrainingLog, context: Context) -> Fi
     is_one_witness = len({one.local for one in closed}) == 1 and named is None
     is_of_process = len(closed) == 1 or is_one_witness or not _can_blame(closed, log, context)
     sure = (named is not None or len(remotes) == 1) and not (
-        is_of_process and first.record.what != "peer_connect"
+        is_of_process and first.record.kind != "peer_connect"
     )
     return finding(
         "node.lost" if sure else "job.rank_exit",
@@ -823,7 +823,7 @@ def _lost_peer(lines: list[Complaint], log: TrainingLog, context: Context) -> Fi
 
 def _was_never_open(line: Complaint) -> bool:
     """Return whether a connection failed at its start. Some NCCLs see that at the first read."""
-    return line.record.what == "peer_connect" or "Connection refused" in line.record.record.text
+    return line.record.kind == "peer_connect" or "Connection refused" in line.record.record.text
 
 
 def _is_address(text: str) -> bool:

@@ -183,7 +183,7 @@ def _with_reason(found: Finding, episode: Episode, context: Context) -> Finding:
     reason = reasons[0]
     # PyTorch prints NCCL's reason below its own exception, which says nothing more.
     first = _first(found, episode)
-    is_wrapper = first.what == "exception" and "NCCL error" in first.record.text
+    is_wrapper = first.kind == "exception" and "NCCL error" in first.record.text
     evidence = tuple(dict.fromkeys((reason.evidence(), *found.evidence)))
     if has_entry and not is_wrapper:
         said = f"{found.explanation} Before that, NCCL warned: {own_words(reason)}."
@@ -211,7 +211,7 @@ def _first_warnings(episode: Episode) -> list[LogRecord]:
     first = []
     for one in episode.of("nccl_warn", "peer_connect", *_HARD_NETWORK):
         process = (one.file, one.record.node, one.record.pid, one.record.rank)
-        if one.what != "nccl_warn":
+        if one.kind != "nccl_warn":
             failed.add(process)
         elif process not in failed:
             first.append(one)
@@ -234,7 +234,7 @@ def _by_cause(
     """
     firsts: dict[int, LogRecord] = {}
     for one in episode.records:
-        if one.record.rank is not None and one.what != "nccl_warn" and is_trouble(one):
+        if one.record.rank is not None and one.kind != "nccl_warn" and is_trouble(one):
             firsts.setdefault(one.record.rank, one)
     groups: dict[tuple[str, str | None], list[LogRecord]] = defaultdict(list)
     for one in firsts.values():
@@ -306,11 +306,11 @@ def _find_fatal_cause(
 
     First a cause that a rank names, then a collective that one rank missed, then the transport.
     """
-    waits = [one for one in trouble if one.what in _WAITS]
+    waits = [one for one in trouble if one.kind in _WAITS]
     sure = [one for one in causes if tier(one) == 2]
     strong = [one for one in causes if tier(one) == 2 or is_crash(one)]
     roots = [one for one in strong if is_root(one, waits, episode, log, context)]
-    network = [one for one in trouble if one.what in _HARD_NETWORK]
+    network = [one for one in trouble if one.kind in _HARD_NETWORK]
     if roots:
         cause = first_cause(roots)
         if (
@@ -326,7 +326,7 @@ def _find_fatal_cause(
     hang = find_hang(episode, log, context)
     transport = (
         find_network_fault(episode, log, context)
-        if any(one.what in NETWORK_KINDS for one in trouble)
+        if any(one.kind in NETWORK_KINDS for one in trouble)
         else None
     )
     broken = transport is not None and transport.fault not in ("job.rank_exit", "node.lost")
@@ -381,7 +381,7 @@ def _failed_setup(episode: Episode, log: TrainingLog, context: Context) -> Findi
         return None
     evidence = [one.evidence() for one in failed[:8]]
     of_nccl = episode.of("nccl_error")
-    if failed[0].what == "nccl_error" or (of_nccl and failed[0].what == "exception"):
+    if failed[0].kind == "nccl_error" or (of_nccl and failed[0].kind == "exception"):
         said = f" Its own words: {own_words(of_nccl[0])}."
         is_of_cuda = of_nccl[0].details.code in _OF_CUDA
         name = _runtime_error(episode) if is_of_cuda else "nccl_failed_without_reason"
@@ -440,7 +440,7 @@ def _teardown_only(
     fatal = [
         one
         for one in trouble
-        if one.what
+        if one.kind
         in (
             "teardown",
             "nccl_error",
@@ -452,10 +452,10 @@ def _teardown_only(
             "abort",
         )
     ]
-    aborts = [one for one in trouble if one.what in EXITS and exit_code(one) in (-6, 134)]
+    aborts = [one for one in trouble if one.kind in EXITS and exit_code(one) in (-6, 134)]
     if all(one.details.type == "ChildFailedError" for one in fatal):
         fatal = aborts + fatal
-    fatal = fatal or [one for one in trouble if one.what == "ib_completion"]
+    fatal = fatal or [one for one in trouble if one.kind == "ib_completion"]
     if not fatal:
         return None
     first = fatal[0]
@@ -465,15 +465,15 @@ def _teardown_only(
         one.order < first.order and "ConnectionError" in one.record.text
         for one in episode.of("rendezvous_end")
     )
-    if is_of_store or first.what in ("store_lost", "store_unreachable", "init_store_error"):
+    if is_of_store or first.kind in ("store_lost", "store_unreachable", "init_store_error"):
         return outcome_finding("store_lost", context.rank_subject(0), evidence, context)
     subject = context.rank_subject(None)
-    if first.what in (*EXITS, "abort"):
+    if first.kind in (*EXITS, "abort"):
         return outcome_finding("rank_aborted", subject, evidence, context)
     why = "The job broke down, but only consequences are in this log"
-    if first.what == "ib_completion":
+    if first.kind == "ib_completion":
         why += ": RDMA requests failed because their connection had broken, here or at the peer."
-    elif first.what == "teardown" or _PEER_FAILURE_PATTERN.search(first.record.text):
+    elif first.kind == "teardown" or _PEER_FAILURE_PATTERN.search(first.record.text):
         why += "."
     else:
         why = f"The job broke down, and no known line says why. First error: {own_words(first)}."

@@ -39,5 +39,5 @@ def with_epoch_headings(
         offset += block.count(b"\n", counted, match.start())
         counted = match.start()
         if offset not in known:
-            added.append((offset, Record(what="epoch", text=f"E{match[0].decode().strip()}")))
+            added.append((offset, Record(kind="epoch", text=f"E{match[0].decode().strip()}")))
     return sorted(added + records, key=lambda one: one[0]) if added else records

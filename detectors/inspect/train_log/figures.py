@@ -129,12 +129,12 @@ class Figures:
         """Add a line that names a stage, such as `Fold 2/5`."""
         self._lines_of(file).heading(record)
 
-    def started(self, what: str, step: int | None, file: str | None) -> None:
+    def started(self, kind: str, step: int | None, file: str | None) -> None:
         """Record that the job loaded a snapshot (`resumed`), or started in another way."""
         lines = self._lines_of(file)
-        if what == "resumed" and not lines.last_line and file in self._earlier:
+        if kind == "resumed" and not lines.last_line and file in self._earlier:
             lines.continue_from(self._earlier.pop(file))
-        lines.started(step if what == "resumed" else None)
+        lines.started(step if kind == "resumed" else None)
 
     def _newest(self) -> "dict[str | None, StepLines]":
         return self._earlier | {

@@ -17,13 +17,13 @@ _CHAIN_LINES_MAX: Final = 100
 def later_error(chain: Sequence[LogRecord], episode: Episode) -> LogRecord | None:
     """Return the last other known error below a chain of the program's exceptions, or None."""
     first = chain[0]
-    if first.what != "exception" or not all(map(_is_of_program, chain)):
+    if first.kind != "exception" or not all(map(_is_of_program, chain)):
         return None
     seen = {one.cause.name for one in chain if one.cause}
     later = [
         one
         for one in episode.records
-        if one.what in _RAISED
+        if one.kind in _RAISED
         and one.file == first.file
         and one.line > chain[-1].line
         and first.record.rank in (None, one.record.rank)
@@ -42,10 +42,10 @@ def uncaught_error(first: LogRecord, episode: Episode, log: TrainingLog) -> LogR
     """
     if broken := _of_a_device(first, episode):
         return broken
-    if first.what != "exception" or first.record.rank is not None or not _is_of_program(first):
+    if first.kind != "exception" or first.record.rank is not None or not _is_of_program(first):
         return None
     below = (one for one in episode.records if one.file == first.file and one.line > first.line)
-    tagged = (one for one in below if one.what in _RAISED and one.record.text.startswith("[rank"))
+    tagged = (one for one in below if one.kind in _RAISED and one.record.text.startswith("[rank"))
     last = next(tagged, None)
     if last is None or last.cause is None or last.cause == first.cause or last.cause.is_general:
         return None
@@ -59,7 +59,7 @@ def _of_a_device(first: LogRecord, episode: Episode) -> LogRecord | None:
 
     Only the rank's own GPU counts: the kernels of other ranks fail when their peer's memory goes.
     """
-    if first.what != "exception" or first.cause is None or first.cause.is_general:
+    if first.kind != "exception" or first.cause is None or first.cause.is_general:
         return None
     for one in episode.records:
         if one.cause is None or one.order <= first.order:

@@ -41,7 +41,7 @@ _AFTER_THE_END: Final = " The training had ended before that: check that its out
 def with_fatal_signal(found: list[Finding], log: TrainingLog, context: Context) -> list[Finding]:
     """Add the signal with which a log ends, unless the job was told to stop or reached its goal."""
     last = log.episodes[-1] if log.episodes else None
-    is_ordered = last and not last.recovered and any(one.what != "done" for one in last.of(*PLANS))
+    is_ordered = last and not last.recovered and any(one.kind != "done" for one in last.of(*PLANS))
     # Lines that could not be read say more than the signal that follows them.
     if is_ordered or log.success is not None or log.sources[0].unread.job.count:
         return found
@@ -64,7 +64,7 @@ def _last_signal(source: Source, log: TrainingLog) -> tuple[Signals, EvidenceLin
         if signal := fatal_signal(text):
             return signal, EvidenceLine(line=number, text=text.strip(), file=source.file)
         record = parse_line(text, book=log.messages)
-        if record is not None and record.what in ("step", "progress", "finished", "done"):
+        if record is not None and record.kind in ("step", "progress", "finished", "done"):
             break
     return None
 
@@ -150,7 +150,7 @@ def failed_nccl_call(traceback: LogRecord, log: TrainingLog) -> EvidenceLine | N
             if "NCCL WARN " in text and _ERROR_RETURNS.search(below):
                 first = EvidenceLine(line=number, text=text.strip(), file=source.file)
             record = parse_line(text, book=log.messages)
-            if record is not None and record.what in ("step", "progress", "connected"):
+            if record is not None and record.kind in ("step", "progress", "connected"):
                 break
             below = text if text.strip() else below
     return first

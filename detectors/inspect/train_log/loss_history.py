@@ -68,4 +68,4 @@ def _record(point: Point) -> Record:
     if point.grad_norm is not None:
         text += f", gradient norm {point.grad_norm:.4g}"
     step = Step(number=point.step, figures=figures)
-    return Record(what="step", text=text, step=step)
+    return Record(kind="step", text=text, step=step)

@@ -70,7 +70,7 @@ def kernel_findings(log: TrainingLog, context: Context) -> list[Finding]:
 def is_tool_report(one: Finding) -> bool:
     """Return whether a finding rests on a tool's description of the machine alone."""
     records = [parse_line(line.text) for line in one.evidence]
-    return bool(records) and all(record and record.what == "diagnosis" for record in records)
+    return bool(records) and all(record and record.kind == "diagnosis" for record in records)
 
 
 def with_victims(

@@ -48,7 +48,7 @@ class Machines:
     def add(self, number: int, record: Record) -> None:
         """Note the label of a record that reports a fault of a machine, and names none."""
         fault = (record.entry and record.entry.fault) or ""
-        is_of_machine = record.what in _OF_MACHINES or fault.startswith(_FAULTS_OF_MACHINES)
+        is_of_machine = record.kind in _OF_MACHINES or fault.startswith(_FAULTS_OF_MACHINES)
         if is_of_machine and record.node is None:
             self._search()
             self._of_ranks.host_of(number, "")

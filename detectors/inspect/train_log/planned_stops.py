@@ -63,12 +63,12 @@ def _plans(episode: Episode, context: Context) -> list[LogRecord]:
     plans = [
         one
         for one in episode.records
-        if one.what in PLANS
+        if one.kind in PLANS
         and one.details.kind not in ("node_failure", "oom")
         and not _is_of_another_job(one, context)
     ]
     plans += [
-        one for one in episode.records if one.what == "exception" and one.details.kind == "user"
+        one for one in episode.records if one.kind == "exception" and one.details.kind == "user"
     ]
     return sorted(plans, key=lambda one: one.order)
 
@@ -88,20 +88,20 @@ def find_planned_stop(
     """
     if any(one.cause and one.cause.is_never_a_consequence for one in causes):
         return None
-    if episode.records and (end := episode.records[0]).what == "finished":
+    if episode.records and (end := episode.records[0]).kind == "finished":
         return _after_the_end(end, causes, trouble, log, context)
     plans = _plans(episode, context)
     has_failed = any(tier(one) == 2 or exit_code(one) not in (None, 1) for one in causes)
     if has_failed or episode.of("watchdog_timeout"):
         # The end of training explains lost peers, but not a failure of the last save.
-        plans = [one for one in plans if one.what != "done"]
+        plans = [one for one in plans if one.kind != "done"]
     if not plans or any(_is_later_start(one, plans[-1]) for one in causes):
         return None
     plan = plans[0]
     strong = [one for one in plans if _is_strong(one)]
     if any(is_before(one, plan, 0.0 if one in causes else SLACK_SECONDS) for one in trouble):
         return None
-    if any(one.what in HARD and not (strong and is_before(strong[0], one)) for one in causes):
+    if any(one.kind in HARD and not (strong and is_before(strong[0], one)) for one in causes):
         return None
     if not strong and _step_cancel(plan) and any(_is_own_end(one, plans) for one in causes):
         return None
@@ -116,14 +116,14 @@ def find_planned_stop(
         return outcome_finding(name, context.job_subject, lines, context)
     if silent := _silent_before(plan, log, context):
         return silent
-    if plan.what in ("exception", "user_stop") and (frames := episode.of("waiting_frame")):
+    if plan.kind in ("exception", "user_stop") and (frames := episode.of("waiting_frame")):
         why = "The job was interrupted while it waited for data. If it hung, its loader is why."
         lines = [plan.evidence(), frames[0].evidence()]
         return finding(
             "job.dataloader_stall", context.job_subject, why, evidence=lines, response="watch"
         )
-    notices = [one for one in plans if one.what == "reclaim" or _SPOT.search(one.record.text)]
-    if notices and not any(one.what == "saved" and one.order > plan.order for one in log.progress):
+    notices = [one for one in plans if one.kind == "reclaim" or _SPOT.search(one.record.text)]
+    if notices and not any(one.kind == "saved" and one.order > plan.order for one in log.progress):
         why = "The provider takes the machine back, and no checkpoint follows its notice."
         lines = [one.evidence() for one in notices]
         return finding(
@@ -137,11 +137,11 @@ def find_planned_stop(
     plan = strong[0] if strong else plan
     words = _WORDS.get(
         (plan.details.kind or ""),
-        "it ended by itself" if plan.what == "done" else "it was asked to stop",
+        "it ended by itself" if plan.kind == "done" else "it was asked to stop",
     )
-    if plan.what == "signal_received":
+    if plan.kind == "signal_received":
         words += "; if nobody meant that, find the signal's sender, and start it without a terminal"
-    is_handled = episode.of("done") or any(one.what == "saved" for one in episode.progress)
+    is_handled = episode.of("done") or any(one.kind == "saved" for one in episode.progress)
     went_on = episode.recovered and not episode.restarted
     if plan.details.signal in ("SIGHUP", "1") and not (is_handled or went_on):
         return hangup_finding(plan.evidence(), context)
@@ -178,11 +178,11 @@ def _after_the_end(
     own = [
         one
         for one in causes
-        if one.cause and one.what != "segfault" and not _OF_TEARDOWN.search(one.record.text)
+        if one.cause and one.kind != "segfault" and not _OF_TEARDOWN.search(one.record.text)
     ]
     was_killed = any(exit_code(one) in (-9, 137) for one in causes)
     if (
-        own or was_killed or any(one.what == "watchdog_timeout" for one in trouble)
+        own or was_killed or any(one.kind == "watchdog_timeout" for one in trouble)
     ) and log.success is None:
         return None
     why = "The job did not fail: it ran to its end."
@@ -205,7 +205,7 @@ def _is_strong(plan: LogRecord) -> bool:
     # The kubelet stops a container for any reason, an eviction too.
     is_reported_stop = "Stopping container" in plan.record.text
     is_asked = plan.details.kind not in _UNASKED and not _step_cancel(plan)
-    return plan.what not in _WEAK and is_asked and not is_reported_stop
+    return plan.kind not in _WEAK and is_asked and not is_reported_stop
 
 
 def _step_cancel(plan: LogRecord) -> bool:
@@ -214,7 +214,7 @@ def _step_cancel(plan: LogRecord) -> bool:
     It does so after one of the step's tasks has failed.
     """
     return (
-        plan.what == "cancelled"
+        plan.kind == "cancelled"
         and plan.details.level == "STEP"
         and plan.details.kind == "cancelled"
     )
@@ -225,7 +225,7 @@ def _is_own_end(cause: LogRecord, plans: list[LogRecord]) -> bool:
 
     Slurm kills tasks that outlive its SIGTERM, and a task that handles it may exit with any code.
     """
-    if cause.what != "task_exit":
+    if cause.kind != "task_exit":
         return True
     was_handled = any(not _step_cancel(one) for one in plans)
     return exit_code(cause) not in (None, -9, 137) and (is_crash(cause) or not was_handled)
@@ -236,7 +236,7 @@ def _follows_complaint(plan: LogRecord, log: TrainingLog) -> bool:
 
     A time limit or a preemption comes at any moment, so only a fatal line counts before those.
     """
-    if plan.what != "cancelled":
+    if plan.kind != "cancelled":
         return False
     has_reason = plan.details.kind not in ("cancelled", *_UNASKED)
     return any(
@@ -254,13 +254,13 @@ def _silent_before(plan: LogRecord, log: TrainingLog, context: Context) -> Findi
     The time limit only uncovered a hang.
     """
     progress = log.figures.last_progress()
-    if plan.stamp is None or plan.what == "done" or progress is None:
+    if plan.stamp is None or plan.kind == "done" or progress is None:
         return None
     last, usual = progress
     others = [
         one.stamp
         for one in log.progress
-        if one.what in ("saved", "phase_eval", "phase_checkpoint") and one.stamp is not None
+        if one.kind in ("saved", "phase_eval", "phase_checkpoint") and one.stamp is not None
     ]
     silent = plan.stamp - max([last, *(stamp for stamp in others if stamp <= plan.stamp)])
     if silent < max(SILENT_SECONDS_MIN, SILENT_GAPS * usual):

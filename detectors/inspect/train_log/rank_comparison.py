@@ -23,7 +23,7 @@ def compare_ranks(found: Finding, episode: Episode, log: TrainingLog, context: C
     """Add what the comparison shows to a finding that names no specific cause."""
     firsts: dict[int, LogRecord] = {}
     for record in episode.records:
-        if record.record.rank is not None and record.what not in EXITS and is_trouble(record):
+        if record.record.rank is not None and record.kind not in EXITS and is_trouble(record):
             firsts.setdefault(record.record.rank, record)
     found = replace(found, failure=replace(found.failure, ranks=tuple(sorted(firsts))))
     if found.fault not in _COMPARED or found.state != "open":
@@ -60,7 +60,7 @@ def compare_ranks(found: Finding, episode: Episode, log: TrainingLog, context: C
 def _signature(record: LogRecord) -> tuple[str, ...]:
     """Return what is equal in the same error of two ranks."""
     message = (record.details.message or "").translate(_NO_DIGITS)
-    return record.what, record.details.type or "", message
+    return record.kind, record.details.type or "", message
 
 
 def _crashed_alike(episode: Episode) -> int:

@@ -192,9 +192,9 @@ class LogRecord(msgspec.Struct, gc=False):
     is_ignored: bool = False
 
     @property
-    def what(self) -> str:
+    def kind(self) -> str:
         """The kind of record."""
-        return self.record.what
+        return self.record.kind
 
     @property
     def details(self) -> Details:
@@ -242,20 +242,20 @@ class Episode:
     def is_of_preparation(self) -> bool:
         """Return whether only a command of the job script has failed, before the first step."""
         return self.is_at_start and all(
-            one.what == "cause" and one.cause is not None and one.cause.fault == "job.app_error"
+            one.kind == "cause" and one.cause is not None and one.cause.fault == "job.app_error"
             for one in self.records
         )
 
     def add(self, one: LogRecord) -> None:
         """Keep a record, up to a limit for each kind."""
-        self.counts[one.what] += 1
-        self.is_of_a_part |= one.is_of_a_part or one.what == "cuda_error"
-        if self.counts[one.what] <= KEEP_OF_A_KIND:
+        self.counts[one.kind] += 1
+        self.is_of_a_part |= one.is_of_a_part or one.kind == "cuda_error"
+        if self.counts[one.kind] <= KEEP_OF_A_KIND:
             self.records.append(one)
 
     def of(self, *kinds: str) -> list[LogRecord]:
         """Return the records of these kinds, in order."""
-        return [one for one in self.records if one.what in kinds]
+        return [one for one in self.records if one.kind in kinds]
 
 
 @dataclass(slots=True)
@@ -306,7 +306,7 @@ class TrainingLog:
             return True
         last = self.last_epoch
         is_last = last is not None and (
-            last.what == "script_end" or is_of_last_epoch(last.record.text)
+            last.kind == "script_end" or is_of_last_epoch(last.record.text)
         )
         return (is_last or self.has_own_end) and all(one.recovered for one in self.episodes)
 
@@ -331,7 +331,7 @@ class TrainingLog:
 
     def has_work_left(self) -> bool:
         """Return whether the log names steps or epochs that the run has not made."""
-        if self.last_epoch is not None and self.last_epoch.what == "script_end":
+        if self.last_epoch is not None and self.last_epoch.kind == "script_end":
             return False
         if self.has_own_end:
             return False
@@ -341,7 +341,7 @@ class TrainingLog:
     def trains_after(self, line: EvidenceLine) -> bool:
         """Return whether a step or an epoch follows a line; never, among several files."""
         last = self.last_epoch
-        has_epoch = last is not None and last.what == "progress" and last.line > line.line
+        has_epoch = last is not None and last.kind == "progress" and last.line > line.line
         return len(self.sources) == 1 and (has_epoch or self.figures.healthy_after(line.line))
 
     def ends_soon_after(self, episode: Episode) -> bool:
@@ -447,67 +447,67 @@ class _Builder:
             return
         if record.node is not None and len(log.nodes) < NODES_MAX:
             log.nodes.add(record.node)
-        what = record.what
-        if what in ("loss_line", "script_end", "epoch"):
+        kind = record.kind
+        if kind in ("loss_line", "script_end", "epoch"):
             self._result(one)
             return
         if self._is_ignored(one):
             return
-        if what == "unread":
+        if kind == "unread":
             if len(log.unread) < KEEP_OF_A_KIND:
                 log.unread.append(one)
             self._steps_unread = 0
             self._chars_since = 0
-        elif what == "address":
+        elif kind == "address":
             if record.node and len(log.addresses) < NODES_MAX:
                 log.addresses[one.details.address or ""] = record.node
-        elif what == "connected":
+        elif kind == "connected":
             if self._open is not None and set(self._open.counts) == {"nccl_warn"}:
                 self._open = None  # NCCL has found a way around what it warned of
-        elif what == "harmless":
+        elif kind == "harmless":
             if record.entry is not None and record.entry.fault:
                 log.notes.setdefault(record.entry.name, one)
-        elif what == "progress":
+        elif kind == "progress":
             if record.text != self._last_progress:  # several ranks may print one line
                 self._advanced()
                 log.losses_since_nan += "loss" in record.text.lower()
             log.last_epoch = one
             self._last_progress = record.text
-        elif what == "finished":
+        elif kind == "finished":
             self._finished(one)
-        elif what in ("reason", "absent_rank"):
+        elif kind in ("reason", "absent_rank"):
             if self._open is not None:
                 self._open.add(one)
-        elif what == "elastic_field":
+        elif kind == "elastic_field":
             self._elastic(one)
-        elif what == "overflow":
+        elif kind == "overflow":
             if one.details.scale is not None:
                 log.overflows.append(one)
                 log.losses_since_overflow = 0
-        elif what in RESULTS:
-            if what == "nan_text":
+        elif kind in RESULTS:
+            if kind == "nan_text":
                 log.losses_since_nan = 0
             if len(log.results) < KEEP_OF_A_KIND:
                 log.results.append(one)
-        elif what in PROGRESS:
+        elif kind in PROGRESS:
             self._progress(one)
         else:
-            if what == "done" and self._has_trained_on():
+            if kind == "done" and self._has_trained_on():
                 self._recover()  # that step was not a line printed late
-            if what == "elastic_root":
+            if kind == "elastic_root":
                 self._root_at = inf
             self._trouble(one)
 
     def _is_ignored(self, one: LogRecord) -> bool:
         """Return whether a record reports an error that did not end its process."""
-        if one.what == "ignored_traceback":
+        if one.kind == "ignored_traceback":
             return True
-        if one.what in _OF_SYSTEM_CALLS and " DEBUG " in one.record.text:
+        if one.kind in _OF_SYSTEM_CALLS and " DEBUG " in one.record.text:
             return True
-        if one.what == "ignored_exception":
+        if one.kind == "ignored_exception":
             self._log.unread.clear()  # the first line of its traceback
             return True
-        is_of_traceback = one.what in ("unread", "exception", "cause")
+        is_of_traceback = one.kind in ("unread", "exception", "cause")
         return one.is_ignored and is_of_traceback and not one.is_of_a_part
 
     def _step(self, found: Step, text: str) -> None:
@@ -533,12 +533,12 @@ class _Builder:
 
     def _result(self, one: LogRecord) -> None:
         """Handle a loss without a step, the heading of an epoch, or a script's own last words."""
-        if one.what == "script_end":
+        if one.kind == "script_end":
             if self._has_trained_on():
                 self._recover()
             if self._has_advanced or self._losses_since:
                 self._log.last_epoch = one
-        elif one.what == "epoch" or "%|" in one.record.text:
+        elif one.kind == "epoch" or "%|" in one.record.text:
             self._epoch(one)
         elif "loss" in one.record.text.lower():
             self._further_loss()
@@ -551,7 +551,7 @@ class _Builder:
         text = one.record.text
         if is_next_epoch(self._epoch_text, text):
             self._has_new_heading = True
-            is_bar = one.what != "epoch"
+            is_bar = one.kind != "epoch"
             self._log.losses_since_nan += is_bar
             if is_bar or self._losses_since:
                 self._advanced()
@@ -571,7 +571,7 @@ class _Builder:
             return
         # Libraries say that they find no GPU, and use the CPU.
         is_survivable = all(
-            one.what not in FATAL or (one.cause is not None and one.cause.fault == "gpu.missing")
+            one.kind not in FATAL or (one.cause is not None and one.cause.fault == "gpu.missing")
             for one in self._open.records
         )
         if self._open.is_at_start and is_survivable:
@@ -628,18 +628,18 @@ class _Builder:
         keep = self._open.progress if self._open else self._log.progress
         if len(keep) < KEEP_OF_A_KIND:
             keep.append(one)
-        if one.what in STARTS:
+        if one.kind in STARTS:
             is_first = self._open is not None and self._open.is_of_preparation()
-            self._restart_since |= one.what == "attempt" or not is_first
-            self._log.figures.started(one.what, one.details.step, one.file)
+            self._restart_since |= one.kind == "attempt" or not is_first
+            self._log.figures.started(one.kind, one.details.step, one.file)
 
     def _trouble(self, one: LogRecord) -> None:
         log = self._log
-        port_is_back = one.what == "ib_async" and "active" in (one.details.event or "")
+        port_is_back = one.kind == "ib_async" and "active" in (one.details.event or "")
         if port_is_back and self._open is None and log.episodes:
             log.episodes[-1].add(one)
             return
-        if log.unread and one.what not in ("nccl_warn", *FRAMES):
+        if log.unread and one.kind not in ("nccl_warn", *FRAMES):
             log.unread.clear()  # what comes below a traceback's first line says what it is
         if self._open is None:
             self._open = Episode(is_at_start=not self._has_advanced)
@@ -660,7 +660,7 @@ class _Builder:
             self._root_at = min(self._root_at, record.wall)
         if record.details.exitcode is not None:
             self._item = (None, None)
-            record = msgspec.structs.replace(record, what="elastic_exit", rank=rank, node=node)
+            record = msgspec.structs.replace(record, kind="elastic_exit", rank=rank, node=node)
             end = LogRecord(one.line, one.file, record, one.at, one.order, root_at=self._root_at)
             end.is_later_failure = self._root_at is None
             self._root_at = None
@@ -729,14 +729,14 @@ def _thinned(stream: Iterable[LogRecord]) -> Iterator[LogRecord]:
     left = STEPS_KEPT
     kept: Counter[str] = Counter()
     for one in stream:
-        if one.what == "step":
+        if one.kind == "step":
             if left > 0:
                 left -= 1
                 yield one
             continue
         left = STEPS_KEPT
-        kept[one.what] += 1
-        if kept[one.what] <= KEEP_OF_A_KIND:
+        kept[one.kind] += 1
+        if kept[one.kind] <= KEEP_OF_A_KIND:
             yield one
 
 
@@ -749,7 +749,7 @@ def _merged(streams: list[list[LogRecord]]) -> list[LogRecord]:
     early: list[LogRecord] = []
     rest: list[LogRecord] = []
     for stream in streams:
-        steps = (n for n, one in enumerate(stream, 1) if one.what == "step" and one.at is None)
+        steps = (n for n, one in enumerate(stream, 1) if one.kind == "step" and one.at is None)
         end = max(steps, default=0)
         early += stream[:end]
         rest += stream[end:]
@@ -811,14 +811,14 @@ def _read(source: Source, year: int, log: TrainingLog) -> Iterator[LogRecord]:
             if record.step is not None:
                 source.is_understood = True
                 figures.step(record, line, file)
-            elif record.what == "stage":
+            elif record.kind == "stage":
                 figures.heading(record, file)
                 continue
             else:
-                source.is_understood |= record.what not in _SAY_NOTHING
-                if record.what in ("loss_line", "progress"):
+                source.is_understood |= record.kind not in _SAY_NOTHING
+                if record.kind in ("loss_line", "progress"):
                     figures.result(record, file)
-                elif record.what == "finished":
+                elif record.kind == "finished":
                     figures.ended(file)
                 else:
                     log.machines.add(line, record)
@@ -874,7 +874,7 @@ def _only_describes_machine(line: str, log: TrainingLog) -> bool:
     if not is_machine_state(line, log.messages):
         return False
     record = parse_line(line, book=log.messages)
-    return record is None or record.what != "exception"
+    return record is None or record.kind != "exception"
 
 
 def _keep_kernel(

@@ -52,7 +52,7 @@ def with_headings(
         text = visible_text(last_message(line.decode("utf-8", "replace"))[:_HEADING_CHARS_MAX])
         if match := _HEADING.match(text):
             details = Details(section=match[1].lower(), number=int(match[2]))
-            added.append((offset, Record(what="stage", text=text, details=details)))
+            added.append((offset, Record(kind="stage", text=text, details=details)))
     return sorted(added + records, key=lambda one: one[0]) if added else records
 
 

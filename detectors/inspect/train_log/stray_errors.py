@@ -27,7 +27,7 @@ def drop_stray_errors(log: TrainingLog, context: Context) -> None:
         if dropped:
             place = dropped[0].evidence().place
             context.explain(f"the traceback at {place} is dropped: it did not end its process")
-        episode.counts -= Counter(one.what for one in dropped)
+        episode.counts -= Counter(one.kind for one in dropped)
         episode.records = kept(episode.records)
     log.unread = kept(log.unread)
     log.episodes = [one for one in log.episodes if one.records]
@@ -49,6 +49,6 @@ def _excuse(episode: Episode, source: Source, strays: list[range]) -> None:
     numbers = [one.line for one in own]
     for lines in strays if own else ():
         inside = own[bisect_left(numbers, lines.start) : bisect_left(numbers, lines.stop)]
-        is_harmless = all(one.what in _OF_TRACEBACKS and not one.is_of_a_part for one in inside)
+        is_harmless = all(one.kind in _OF_TRACEBACKS and not one.is_of_a_part for one in inside)
         if is_harmless and (inside or not episode.recovered):
             source.unread.excused.update(lines)

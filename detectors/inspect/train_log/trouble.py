@@ -26,13 +26,13 @@ def is_trouble(one: LogRecord) -> bool:
 
     Orders to stop, and ports that come back, are not.
     """
-    if one.what in PLANS:
+    if one.kind in PLANS:
         return one.details.kind in ("node_failure", "oom")
-    if one.what == "exception" and one.details.kind == "user":
+    if one.kind == "exception" and one.details.kind == "user":
         return False
-    if one.what == "ib_async":
+    if one.kind == "ib_async":
         return "active" not in (one.details.event or "")
-    return one.what not in (
+    return one.kind not in (
         "stepd_terminated",
         "launcher_end",
         "rendezvous_end",
@@ -54,12 +54,12 @@ def is_failed_save(one: LogRecord) -> bool:
     An order to stop excuses much, but not the loss of the last state.
     """
     full = any(word in (one.details.errno or "") for word in ("space left", "quota"))
-    return one.what == "checkpoint_failed" or (one.what in ("storage_error", "exception") and full)
+    return one.kind == "checkpoint_failed" or (one.kind in ("storage_error", "exception") and full)
 
 
 def ends_its_process(one: LogRecord) -> bool:
     """Return whether a record is a crash, or an error after which a GPU's context is lost."""
-    return one.what == "segfault" or _CONTEXT_LOST.search(one.record.text) is not None
+    return one.kind == "segfault" or _CONTEXT_LOST.search(one.record.text) is not None
 
 
 def has_continued(episode: Episode) -> bool:

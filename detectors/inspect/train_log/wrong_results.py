@@ -113,7 +113,7 @@ def _in_words(log: TrainingLog, context: Context) -> list[Finding]:
                 next_steps=SPOILED_STEPS,
             )
         ]
-    if lowest := [one for one in log.results if one.what == "scale_minimum"]:
+    if lowest := [one for one in log.results if one.kind == "scale_minimum"]:
         return [
             finding(
                 "job.loss_nan",
@@ -136,7 +136,7 @@ def _in_words(log: TrainingLog, context: Context) -> list[Finding]:
                 next_steps=(_AVOID_OVERFLOWS, *SPOILED_STEPS[1:]),
             )
         ]
-    lines = [one for one in log.results if one.what == "nan_text"]
+    lines = [one for one in log.results if one.kind == "nan_text"]
     if not lines:
         return []
     ranks = {one.record.rank for one in lines if one.record.rank is not None}
@@ -178,14 +178,14 @@ def _response_to_words(lines: list[LogRecord], log: TrainingLog) -> Response:
 
 def _reruns(log: TrainingLog, context: Context) -> list[Finding]:
     """Analyze the results of the rerun state machine, or else replicas that differ."""
-    verdicts = [one for one in log.results if one.what == "rerun"]
+    verdicts = [one for one in log.results if one.kind == "rerun"]
     if not verdicts:
-        mismatch = [one for one in log.results if one.what == "replica_mismatch"]
+        mismatch = [one for one in log.results if one.kind == "replica_mismatch"]
         return _mismatch(mismatch, context) if mismatch else []
     lines = [
         one.evidence()
         for one in log.results
-        if one.what in ("rerun", "rerun_unexpected", "rerun_same_gpu")
+        if one.kind in ("rerun", "rerun_unexpected", "rerun_same_gpu")
     ]
     by_verdict = {one.details.verdict: one for one in reversed(verdicts)}
     if "persistent" in by_verdict:
@@ -304,7 +304,7 @@ def _unexpected_before(one: LogRecord, log: TrainingLog) -> LogRecord | None:
     before = [
         other
         for other in log.results
-        if other.what == "rerun_unexpected" and other.order < one.order
+        if other.kind == "rerun_unexpected" and other.order < one.order
     ]
     return before[-1] if before else None
 
@@ -316,7 +316,7 @@ def _place(one: LogRecord | None, log: TrainingLog, context: Context) -> Subject
     """
     if one is None:
         unexpected = next(
-            (other for other in log.results if other.what == "rerun_unexpected"), None
+            (other for other in log.results if other.kind == "rerun_unexpected"), None
         )
         return context.rank_subject(unexpected.record.rank if unexpected else None)
     rank = one.record.rank

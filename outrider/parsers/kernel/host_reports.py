@@ -202,7 +202,7 @@ def host_signal(record: Record, t: float) -> Signal | None:
     """
     details = record.details
     signal = Signal(t=t, kind="kernel", node=record.node, text=record.text, source="log")
-    if record.what == "switch_report":
+    if record.kind == "switch_report":
         return msgspec.structs.replace(
             signal,
             kind="sxid",
@@ -212,10 +212,10 @@ def host_signal(record: Record, t: float) -> Signal | None:
             value=details.code,
             data={"severity": details.severity},
         )
-    if record.what == "xid_report":
+    if record.kind == "xid_report":
         return msgspec.structs.replace(
             signal, kind="xid", pci=details.pci, uuid=details.key, value=details.code
         )
-    if record.what == "carrier_report":
+    if record.kind == "carrier_report":
         return msgspec.structs.replace(signal, kind="link", nic=details.nic, data={"state": "down"})
     return msgspec.structs.replace(signal, pci=details.pci, data={"event": details.event})

@@ -114,7 +114,7 @@ class Step(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, gc=Fal
 
 
 class Record(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
-    """What one line reports; `what` is the name of its rule.
+    """What one line reports; `kind` is the name of its rule.
 
     `wall` is in seconds since 1970 on the printer's clock, whose time zone is unknown; with
     `yearless`, the year is a guess. `rank`, `node`, `gpu`, `pid` and `local_rank` identify the
@@ -122,7 +122,7 @@ class Record(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, gc=F
     `step`, every other line has `details`. `entry`: what the catalogue knows of the line.
     """
 
-    what: str
+    kind: str
     text: str
     rank: int | None = None
     local_rank: int | None = None
@@ -134,6 +134,11 @@ class Record(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, gc=F
     details: Details = NO_DETAILS
     step: Step | None = None
     entry: Message | None = None
+
+    @property
+    def what(self) -> str:
+        """The name that `kind` had in earlier releases."""
+        return self.kind
 
 
 #: The text of each named group that a pattern found.
@@ -149,7 +154,7 @@ class Rule:
     to reject the line.
     """
 
-    what: str
+    kind: str
     literal: str
     expression: str
     flags: int = 0
@@ -196,7 +201,7 @@ _NUMBERS: Final = ("scale", "seconds")
 
 
 def rule(
-    what: str,
+    kind: str,
     literal: str,
     pattern: str | None = None,
     *,
@@ -205,7 +210,7 @@ def rule(
 ) -> Rule:
     """Return a rule; without a pattern, the literal alone decides."""
     expression = re.escape(literal) if pattern is None else pattern
-    return Rule(what, literal, expression, flags, convert)
+    return Rule(kind, literal, expression, flags, convert)
 
 
 def gate(literal: str, *rules: Rule) -> tuple[str, tuple[Rule, ...]]:
@@ -235,15 +240,15 @@ def _apply(matched: Rule, line: str, year: int) -> Record | None:
         return None
     groups = {name: text for name, text in match.groupdict().items() if text is not None}
     converted = groups if matched.convert is None else matched.convert(groups)
-    return None if converted is None else make_record(matched.what, line, converted, year)
+    return None if converted is None else make_record(matched.kind, line, converted, year)
 
 
-def make_record(what: str, line: str, groups: Groups, year: int) -> Record:
+def make_record(kind: str, line: str, groups: Groups, year: int) -> Record:
     """Return a record; `groups` may replace the identity that the line's prefix gives."""
     who = origin(line)
     when = stamp(line, year)
     return Record(
-        what=what,
+        kind=kind,
         text=line[:TEXT_CHARS_MAX],
         rank=_integer(groups.pop("rank", None), who.rank),
         local_rank=_integer(groups.pop("local_rank", None), who.local_rank),

@@ -40,23 +40,23 @@ def with_entry(
         record: what a parser has read of the line.
         above: returns the lines shortly above it.
     """
-    if record is not None and record.what in _OF_THE_MACHINE:
+    if record is not None and record.kind in _OF_THE_MACHINE:
         return record
     found = _find(record, line, book, above)
     if found is not None and (said := without_mentions(visible_text(line))) != line:
         found = _find(record, said, book, above)
-    is_end = found.message.role == "end" if found else record is not None and record.what == "done"
+    is_end = found.message.role == "end" if found else record is not None and record.kind == "done"
     if is_end and is_source_code(visible_text(line)):
         return None
     if found is None:
         return record
     entry, parts = found
-    if record is not None and record.what == "ib_completion" and _is_about_the_job(entry):
+    if record is not None and record.kind == "ib_completion" and _is_about_the_job(entry):
         return record  # a library passes on the fabric's error inside its own message
     if entry.is_state and entry.role == "cause":
         record = make_record("diagnosis", visible_text(line), dict(parts), year)
         return msgspec.structs.replace(record, entry=entry)
-    keeps_form = record is not None and (entry.forms or entry.before_steps or record.what in _KEPT)
+    keeps_form = record is not None and (entry.forms or entry.before_steps or record.kind in _KEPT)
     if record is None or not (keeps_form and entry.role == "cause"):
         kind = "setup" if entry.before_steps else _KINDS[entry.role]
         record = make_record(kind, visible_text(line), dict(parts), year)
@@ -74,8 +74,8 @@ def _find(
     state = of_machine if of_machine is not None and of_machine.message.is_state else None
     if record is None:
         return state or book.find("job", line, "", above) or of_machine
-    if record.what != "exception":
-        return state or book.find("job", line, record.what, above)
+    if record.kind != "exception":
+        return state or book.find("job", line, record.kind, above)
     line = REPEATED_TYPE.sub(r"\g<type>\g<colon>", line).translate(_PLAIN_QUOTES)
     raised = book.find("job", line, f"exception.{record.details.kind}", above)
     # A state ends no job, but an exception that reports it does.

@@ -127,14 +127,14 @@ def _with_reason_of_graph(record: Record, lines: list[str], year: int, book: Mes
 
 def _is_vague(record: Record) -> bool:
     entry = record.entry
-    if record.what != "exception" or entry is None or entry.is_wrapper:
+    if record.kind != "exception" or entry is None or entry.is_wrapper:
         return False
     return entry.is_catch_all or (entry.is_general and record.text.rstrip().endswith(":"))
 
 
 def _is_bare(record: Record) -> bool:
     """Return whether a record is an exception whose line ends at its colon."""
-    if record.what != "exception" or record.details.kind not in ("code", "secondary"):
+    if record.kind != "exception" or record.details.kind not in ("code", "secondary"):
         return False
     is_open = record.text.rstrip().endswith(":") or _DEBUGGER_HEADING in record.text
     return is_open and not (record.details.message or "").strip()
@@ -191,7 +191,7 @@ def _as_warning(
     if not is_new:
         return reason
     return msgspec.structs.replace(
-        reason, what=warning.what, details=warning.details, entry=warning.entry
+        reason, kind=warning.kind, details=warning.details, entry=warning.entry
     )
 
 

@@ -232,7 +232,7 @@ def parse_unnamed_loss(line: str) -> Record | None:
         is_evaluation=training is None,
         is_bare_count=True,
     )
-    return Record(what="step", text=line, step=step)
+    return Record(kind="step", text=line, step=step)
 
 
 def _figures(low: str) -> _Figures | None:
@@ -308,7 +308,7 @@ def _step_record(line: str, values: _Values, year: int, form: _Figures) -> Recor
         figures.total = int(total)
     rank, wall, yearless = _prefix(line, year) if form.may_have_prefix else (None, None, False)
     return Record(
-        what="step",
+        kind="step",
         text=line[:TEXT_CHARS_MAX],
         rank=rank,
         wall=wall,

@@ -172,7 +172,7 @@ def _without_repeats(gates: list[Gate]) -> Gates:
         first = rules[0]
         is_one_of_several = len(rules) == 1 and first.literal == literal
         own = literal if not is_one_of_several else first.convert
-        kept.setdefault((first.what, first.expression, own), (literal, rules))
+        kept.setdefault((first.kind, first.expression, own), (literal, rules))
     return tuple(kept.values())
 
 
@@ -226,10 +226,10 @@ def to_signal(
         node: where the agent runs; used if the line does not name a node.
         job: the job whose log it is.
     """
-    if record.what in ("gpu_report", "host_report"):
+    if record.kind in ("gpu_report", "host_report"):
         signal = host_signal(record, t)
         return signal and msgspec.structs.replace(signal, node=signal.node or node)
-    if record.what in ("start_failed", "port_in_use"):
+    if record.kind in ("start_failed", "port_in_use"):
         return Signal(
             t=t,
             kind="process_exit",
@@ -241,7 +241,7 @@ def to_signal(
             text=record.text,
             source="log",
         )
-    kind = _KINDS.get(record.what)
+    kind = _KINDS.get(record.kind)
     if kind is None:
         return None
     if record.step is not None:
@@ -253,7 +253,7 @@ def to_signal(
         details = record.details
         if kind == "flight_record" and details.enqueued is None:
             return None
-        data = _payload(kind, record.what, details)
+        data = _payload(kind, record.kind, details)
     return Signal(
         t=t,
         kind=kind,
@@ -276,7 +276,7 @@ _SUBJECT: Final = ("nic", "port")
 _RENAMED: Final = {"enqueued": "last_enqueued", "completed": "last_completed"}
 
 
-def _payload(kind: str, what: str, details: Details) -> SignalData:
+def _payload(kind: str, record_kind: str, details: Details) -> SignalData:
     """Return the payload of a signal about collectives or the end of a process."""
     if kind == "flight_record":
         # On another rank's request, a rank's watchdog reports its progress.
@@ -293,7 +293,7 @@ def _payload(kind: str, what: str, details: Details) -> SignalData:
         if (elapsed := said.pop("elapsed_ms", None)) is not None:
             said["elapsed_s"] = elapsed / 1000
     else:
-        said["library"] = "gloo" if what.startswith("gloo") else "nccl"
+        said["library"] = "gloo" if record_kind.startswith("gloo") else "nccl"
     return said
 
 

@@ -26,7 +26,7 @@ def without_survived(
     failures = {
         at: one
         for at, one in records
-        if one.what in _OTHER_FAILURES or (one.entry and one.entry.role == "cause")
+        if one.kind in _OTHER_FAILURES or (one.entry and one.entry.role == "cause")
     }
     own = [at for at, one in failures.items() if one.entry and one.entry.fault == "job.app_error"]
     if not own or len(failures) < 2:

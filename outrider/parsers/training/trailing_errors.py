@@ -192,8 +192,8 @@ class LastWords:
             t: when the agent read them, in seconds on its clock.
         """
         lines = block.removesuffix(b"\n").split(b"\n") if block else []
-        end = next((at for at, record in records if record.what in _EXITS), len(lines))
-        known = {at: record.what for at, record in records if end - _LINES_READ <= at < end}
+        end = next((at for at, record in records if record.kind in _EXITS), len(lines))
+        known = {at: record.kind for at, record in records if end - _LINES_READ <= at < end}
         progress = [at for at, what in known.items() if what in _PROGRESS]
         if progress:
             self._recent.clear()
@@ -215,10 +215,10 @@ class LastWords:
     ) -> None:
         """Keep the first failure since the last progress, if it is the loss of a worker."""
         for at, record in records:
-            if record.what in _PROGRESS:
-                self._has_failed = record.what in OF_THE_END
+            if record.kind in _PROGRESS:
+                self._has_failed = record.kind in OF_THE_END
                 self._lost_worker = None
-            elif record.what in _FAILURES and not self._has_failed:
+            elif record.kind in _FAILURES and not self._has_failed:
                 self._has_failed = True
                 above = (lines[each].decode("utf-8", "replace") for each in reversed(range(at)))
                 if entry := entry_of_lost_worker(record.text, above, self._book):

@@ -331,7 +331,7 @@ ORDINARY = [
 )
 def test_parses_known_forms(line: str, what: str, data: dict[str, Any]) -> None:
     record = parse_line(line)
-    assert record is not None and record.what == what, record
+    assert record is not None and record.kind == what, record
     said = msgspec.to_builtins(record.details)
     assert {key: said.get(key) for key in data} == data
     assert Scanner().feed(f"noise\n{line}\nnoise\n".encode()) == [(1, record)]
@@ -342,7 +342,7 @@ def test_parses_known_forms(line: str, what: str, data: dict[str, Any]) -> None:
 )
 def test_parses_step_lines(line: str, data: dict[str, float]) -> None:
     record = parse_line(line)
-    assert record is not None and record.what == "step", record
+    assert record is not None and record.kind == "step", record
     assert record.step is not None
     said = msgspec.to_builtins(record.step.figures) | {
         "step": record.step.number,
@@ -414,7 +414,7 @@ _LITERALS = sorted(
 def test_parses_random_text_without_an_exception(text: str) -> None:
     for number, record in Scanner().feed(text.encode("utf-8", "surrogatepass")):
         assert 0 <= number <= text.count("\n")
-        assert record.what
+        assert record.kind
 
 
 @settings(max_examples=300, deadline=None)
@@ -439,7 +439,7 @@ def test_a_cached_form_does_not_hide_later_records() -> None:
     ordinary = b"INFO pass 1 took 3 s\n" * 3
     assert scanner.feed(ordinary + b"DataLoader timed out after 5 seconds\n" + ordinary) == []
     assert [
-        (number, record.what)
+        (number, record.kind)
         for number, record in scanner.feed(ordinary + b"DataLoader timed out after 500 seconds\n")
     ] == [(3, "loader_stall")]
 
