@@ -100,7 +100,7 @@ class _ByMachine:
 
 def _with_one_name_each(by_kind: FindingsByKind) -> FindingsByKind:
     """Give a node one name, where one input has it with a domain or in another case."""
-    names = {one.subject.node for found in by_kind.values() for one in found}
+    names = {candidate.subject.node for found in by_kind.values() for candidate in found}
     longest = HostNames()
     spellings: dict[str, list[str]] = {}
     for name in sorted(filter(None, names), key=lambda one: (-len(one), one)):
@@ -108,7 +108,9 @@ def _with_one_name_each(by_kind: FindingsByKind) -> FindingsByKind:
         longest.add(host)
         spellings.setdefault(host, []).append(name)
     # These kinds join spellings themselves, so two of their names are two machines.
-    apart = [{one.subject.node for one in by_kind.get(kind, ())} for kind in ("kmsg", "metrics")]
+    apart = [
+        {found.subject.node for found in by_kind.get(kind, ())} for kind in ("kmsg", "metrics")
+    ]
     same = {
         name: found[-1]
         for found in spellings.values()
@@ -116,11 +118,11 @@ def _with_one_name_each(by_kind: FindingsByKind) -> FindingsByKind:
         for name in found
     }
 
-    def renamed(one: Finding) -> Finding:
-        node = same.get(one.subject.node or "", one.subject.node)
-        return replace(one, subject=msgspec.structs.replace(one.subject, node=node))
+    def renamed(found: Finding) -> Finding:
+        node = same.get(found.subject.node or "", found.subject.node)
+        return replace(found, subject=msgspec.structs.replace(found.subject, node=node))
 
-    return {kind: [renamed(one) for one in found] for kind, found in by_kind.items()}
+    return {kind: [renamed(candidate) for candidate in found] for kind, found in by_kind.items()}
 
 
 def _join_ports(findings: list[Finding], context: Context) -> list[Finding]:
@@ -200,28 +202,28 @@ def _is_about_same_part(first: Finding, second: Finding) -> bool:
     return _same_part(first.subject, second.subject) and not (_of_job(first) or _of_job(second))
 
 
-def _fits_several_machines(one: Finding, found: list[Finding]) -> bool:
+def _fits_several_machines(candidate: Finding, found: list[Finding]) -> bool:
     """Return whether a finding names no machine, and several have a finding about such a part."""
-    if one.subject.node is not None:
+    if candidate.subject.node is not None:
         return False
-    nodes = {other.subject.node for other in found if _same_part(one.subject, other.subject)}
+    nodes = {other.subject.node for other in found if _same_part(candidate.subject, other.subject)}
     return len(nodes - {None}) > 1
 
 
-def _of_job(one: Finding) -> bool:
-    return one.fault.startswith("job.")
+def _of_job(found: Finding) -> bool:
+    return found.fault.startswith("job.")
 
 
-def _precedence(one: Finding) -> int:
-    return PRECEDENCE.index(one.fault) if one.fault in PRECEDENCE else len(PRECEDENCE)
+def _precedence(found: Finding) -> int:
+    return PRECEDENCE.index(found.fault) if found.fault in PRECEDENCE else len(PRECEDENCE)
 
 
-def _same_part(one: Subject, other: Subject) -> bool:
+def _same_part(subject: Subject, other: Subject) -> bool:
     """Return whether two subjects name one part.
 
     No name that both have may differ, and one of them must be finer than the machine.
     """
-    mine, others = one.names(), other.names()
+    mine, others = subject.names(), other.names()
     shared = [key for key in _PART_NAMES if key in mine and key in others]
     return shared not in ([], ["node"]) and all(mine[key] == others[key] for key in shared)
 

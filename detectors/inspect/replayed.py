@@ -188,7 +188,9 @@ class Recording:
             state="resolved" if healed else "open",
             next_steps=FAULTS[change.fault].first_commands,
         )
-        names = (one.data["name"] for one, _ in behind if one.data.get("event") == "message")
+        names = (
+            signal.data["name"] for signal, _ in behind if signal.data.get("event") == "message"
+        )
         for entry in map(self.context.messages.named, names):
             if entry is not None and change.explanation.startswith(entry.meaning):
                 return with_message(judged, entry)
@@ -221,12 +223,14 @@ class Recording:
         subject = self.context.job_subject | subject
         if change.fault == "gpu.nvlink" and signals:
             root = [
-                one
-                for one in signals
-                if one.value == change.details.root and one.pci == change.subject.pci
+                signal
+                for signal in signals
+                if signal.value == change.details.root and signal.pci == change.subject.pci
             ]
             codes = CodeBook(self.context.overrides)
-            gravest = max(root, key=lambda one: read_code(one, codes).gravity, default=signals[0])
+            gravest = max(
+                root, key=lambda signal: read_code(signal, codes).gravity, default=signals[0]
+            )
             subject |= Subject(link=gravest.link, switch=gravest.switch)
         return subject
 
@@ -273,29 +277,37 @@ def one_by_device(found: list[Finding]) -> list[Finding]:
 
     Healed faults of a device are left out next to open ones.
     """
-    ports = [one for one in found if one.fault in PORT_FAULTS]
+    ports = [candidate for candidate in found if candidate.fault in PORT_FAULTS]
     shown: list[Finding] = []
-    for one in found:
-        others = [other for other in ports if other is not one and _same_device(one, other)]
+    for incident in found:
+        others = [
+            other for other in ports if other is not incident and _same_device(incident, other)
+        ]
         down = [other for other in others if other.fault == "nic.down" and other.state == "open"]
-        if one in ports and one.fault != "nic.down" and down:
+        if incident in ports and incident.fault != "nic.down" and down:
             continue
-        if one in ports and one.state == "resolved" and any(o.state == "open" for o in others):
+        if (
+            incident in ports
+            and incident.state == "resolved"
+            and any(o.state == "open" for o in others)
+        ):
             continue
-        if one.fault == "nic.down" and one.state == "open":
-            more = [line for other in others for line in other.evidence if line not in one.evidence]
-            shown.append(replace(one, evidence=(*one.evidence, *more)[:EVIDENCE_MAX]))
+        if incident.fault == "nic.down" and incident.state == "open":
+            more = [
+                line for other in others for line in other.evidence if line not in incident.evidence
+            ]
+            shown.append(replace(incident, evidence=(*incident.evidence, *more)[:EVIDENCE_MAX]))
         else:
-            shown.append(one)
+            shown.append(incident)
     return shown
 
 
-def _same_device(one: Finding, other: Finding) -> bool:
+def _same_device(found: Finding, other: Finding) -> bool:
     """Return whether two findings are about one device, or one is about its whole machine."""
-    nics = {one.subject.nic, other.subject.nic} - {None}
-    addresses = {one.subject.pci, other.subject.pci}
+    nics = {found.subject.nic, other.subject.nic} - {None}
+    addresses = {found.subject.pci, other.subject.pci}
     same = len(nics) <= 1 or (len(addresses) == 1 and None not in addresses)
-    return same and one.subject.node == other.subject.node
+    return same and found.subject.node == other.subject.node
 
 
 def is_finding(change: IncidentChange) -> bool:

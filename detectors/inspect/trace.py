@@ -28,7 +28,7 @@ LINES_MAX = 200_000
 
 def analyze(sources: Sequence[Source], context: Context) -> list[Finding]:
     """Return one finding per incident, in the order in which they were opened."""
-    return [one for source in sources for one in _analyze_one(source, context)]
+    return [found for source in sources for found in _analyze_one(source, context)]
 
 
 def _analyze_one(source: Source, context: Context) -> list[Finding]:
@@ -61,10 +61,10 @@ def _analyze_one(source: Source, context: Context) -> list[Finding]:
     # Faults of a machine in maintenance are recorded; nothing else is done.
     only_recorded = maintained - acted
     return [
-        replace(one, response="watch")
-        if _healed_stall(one) or one.data.incident in only_recorded
-        else one
-        for one in found
+        replace(candidate, response="watch")
+        if _healed_stall(candidate) or candidate.data.incident in only_recorded
+        else candidate
+        for candidate in found
     ]
 
 
@@ -107,15 +107,15 @@ def _cut_off(change: IncidentChange, end: float) -> bool:
     )
 
 
-def _healed_stall(one: Finding) -> bool:
+def _healed_stall(found: Finding) -> bool:
     """Return whether a stop ended by itself before its phase's limit.
 
     Live it is worth a page; afterwards there is nothing to do.
     """
     return (
-        one.fault in ("job.hang", "job.dataloader_stall")
-        and one.response == "page"
-        and one.state == "resolved"
+        found.fault in ("job.hang", "job.dataloader_stall")
+        and found.response == "page"
+        and found.state == "resolved"
     )
 
 
@@ -161,7 +161,7 @@ def _describe(signal: TraceSignal) -> str:
         signal.gpu if signal.gpu is None else f"GPU {signal.gpu}",
         signal.job,
     )
-    parts = [str(one) for one in named if one is not None]
+    parts = [str(value) for value in named if value is not None]
     parts += [] if signal.value is None else [str(signal.value)]
     return " ".join(
         [

@@ -158,14 +158,14 @@ def explain(
     """
     histories = _replay_incidents(setup, signals)
     if wanted is not None:
-        histories = [one for one in histories if one.incident.startswith(wanted)]
+        histories = [history for history in histories if history.incident.startswith(wanted)]
         if len(histories) != 1:
             count = "more than one incident" if histories else "no incident"
             raise InputError(f"{count} of this trace begins with {wanted!r}")
-    for one in histories:
-        one.other_outcomes = [
+    for incident_history in histories:
+        incident_history.other_outcomes = [
             OtherOutcome(without=change, outcome=outcome)
-            for change, outcome in _other_outcomes(setup, signals, one)
+            for change, outcome in _other_outcomes(setup, signals, incident_history)
         ]
     return histories
 

@@ -100,9 +100,9 @@ def read_header(line: bytes, file: str, number: int = 1, note: Note = quiet) -> 
 
 def _name_ends(links: Any) -> Any:
     """Return cables with their ends as `from` and `to`, without those that do not name two."""
-    if not isinstance(links, list) or not all(isinstance(one, dict) for one in links):
+    if not isinstance(links, list) or not all(isinstance(link, dict) for link in links):
         return links  # the decoder says what is wrong
-    return [cable for one in links if (cable := name_cable_ends(one)) is not None]
+    return [cable for link in links if (cable := name_cable_ends(link)) is not None]
 
 
 def check_header(fleet: Fleet, file: str, line: int) -> None:

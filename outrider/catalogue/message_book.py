@@ -263,13 +263,20 @@ class MessageBook:
         """Return the entries of one log: the site's new ones, then those of each file."""
         if log not in self._logs:
             known = _load(log)
-            new = [one for name, one in self._site.items() if one.log == log and name not in known]
-            self._logs[log] = (*new, *(self._site.get(name, one) for name, one in known.items()))
+            new = [
+                entry
+                for name, entry in self._site.items()
+                if entry.log == log and name not in known
+            ]
+            self._logs[log] = (
+                *new,
+                *(self._site.get(name, entry) for name, entry in known.items()),
+            )
         return self._logs[log]
 
     def entries(self) -> list[Message]:
         """Return the entries of all logs."""
-        return [one for log in _FILES for one in self.of(log)]
+        return [entry for log in _FILES for entry in self.of(log)]
 
     def named(self, name: str) -> Message | None:
         """Return the entry of a name, or None."""
@@ -282,8 +289,8 @@ class MessageBook:
 
     def literals(self, *logs: Log) -> tuple[str, ...]:
         """Return the texts without which a line has no entry, unless a parser knows its form."""
-        entries = (one for log in logs for one in self.of(log) if not one.forms)
-        return tuple(text for one in entries for text in one.literals)
+        entries = (entry for log in logs for entry in self.of(log) if not entry.forms)
+        return tuple(text for entry in entries for text in entry.literals)
 
     def find(
         self, log: Log, line: str, form: str = "", above: Callable[[], str] = str
@@ -316,9 +323,9 @@ class MessageBook:
             kinds = {form, form.partition(".")[0]}
             self._bare[log, form] = tuple(
                 (text.translate(_NO_DIGITS), place)
-                for place, one in enumerate(entries)
-                if not one.forms or not kinds.isdisjoint(one.forms)
-                for text in one.literals or ("",)
+                for place, entry in enumerate(entries)
+                if not entry.forms or not kinds.isdisjoint(entry.forms)
+                for text in entry.literals or ("",)
             )
         places = dict.fromkeys(place for text, place in self._bare[log, form] if text in shape)
         return tuple(entries[place] for place in places)

@@ -86,15 +86,15 @@ def explain(words: tuple[str, ...], config: Path | None, as_json: bool) -> int:
         return 0
     similar = find_similar(text, codes)
     if as_json:
-        shown = [{"say": one.words, "name": one.name} for one in similar]
+        shown = [{"say": suggestion.words, "name": suggestion.name} for suggestion in similar]
         click.echo(json.dumps({"unknown": text, "near": shown}, ensure_ascii=False))
         return 1
     click.echo(f"The catalogue has no entry for {text!r}.")
     if similar:
         click.echo("Did you mean:")
-        width = max(len(one.words) for one in similar)
-        for one in similar:
-            click.echo(f"  outrider explain {one.words:<{width}}  {one.name}")
+        width = max(len(suggestion.words) for suggestion in similar)
+        for suggestion in similar:
+            click.echo(f"  outrider explain {suggestion.words:<{width}}  {suggestion.name}")
     else:
         click.echo(
             "Use `xid N`, `sxid N`, `nccl TEXT`, a fault class, or a log line."
@@ -174,7 +174,9 @@ def find_similar(text: str, codes: CodeBook) -> list[Similar]:
     """Return similar entries: first by spelling, then by words in their descriptions."""
     if code := _code(text):
         kind, number = code
-        known = {str(one.code): one for one in (codes.xids() if kind == "xid" else codes.sxids())}
+        known = {
+            str(code.code): code for code in (codes.xids() if kind == "xid" else codes.sxids())
+        }
         return [
             Similar(f"{kind} {hit}", known[hit].name)
             for hit in difflib.get_close_matches(str(number), known, SIMILAR_MAX, 0.5)
@@ -182,19 +184,23 @@ def find_similar(text: str, codes: CodeBook) -> list[Similar]:
     lowered = text.lower()
     if lowered.isdecimal():
         by_number = [
-            Similar(f"xid {one.code}", one.name) for one in codes.xids() if one.code == int(lowered)
+            Similar(f"xid {code.code}", code.name)
+            for code in codes.xids()
+            if code.code == int(lowered)
         ]
         by_number += [
-            Similar(f'nccl "status={lowered}"', one.name)
-            for one in library_errors()
-            if int(lowered) in one.numbers
+            Similar(f'nccl "status={lowered}"', error.name)
+            for error in library_errors()
+            if int(lowered) in error.numbers
         ]
         return by_number[:SIMILAR_MAX]
     found = [key for key in FAULTS if key.partition(".")[2] in (lowered, *_words(lowered))]
     found += [key for key in FAULTS if lowered in key or key in lowered]
     found += difflib.get_close_matches(lowered, FAULTS, 3, 0.7)
     entries = [Similar(key, FAULTS[key].summary) for key in dict.fromkeys(found)]
-    return [*entries, *(one for one in _by_words(lowered) if one not in entries)][:SIMILAR_MAX]
+    return [*entries, *(similar for similar in _by_words(lowered) if similar not in entries)][
+        :SIMILAR_MAX
+    ]
 
 
 def _by_words(text: str) -> list[Similar]:
@@ -208,7 +214,7 @@ def _by_words(text: str) -> list[Similar]:
     for fault in FAULTS.values():
         description = f"{fault.key} {fault.summary} {fault.meaning}"
         scored.append((_score(wanted, description), Similar(fault.key, fault.summary)))
-    return [one for score, one in sorted(scored, key=lambda pair: -pair[0]) if score]
+    return [similar for score, similar in sorted(scored, key=lambda pair: -pair[0]) if score]
 
 
 def _score(wanted: set[str], description: str) -> int:

@@ -192,10 +192,10 @@ def explain_library(entry: LibraryError) -> Explanation:
     }
 
 
-def _does(one: Explanation) -> str:
+def _does(typed_dict: Explanation) -> str:
     """Return what Outrider does. A job's own message acts only by the exit of its rank."""
-    rules = one.get("rules", ())
-    response = one["response"]
+    rules = typed_dict.get("rules", ())
+    response = typed_dict["response"]
     if _RESTARTED not in rules and _NOT_RESTARTED not in rules:
         return DOES[response]
     if response in ("drain", "restart"):
@@ -205,11 +205,15 @@ def _does(one: Explanation) -> str:
     return DOES[response] + unless
 
 
-def entry_text(one: Explanation) -> list[str]:
+def entry_text(typed_dict: Explanation) -> list[str]:
     """Return an entry as lines for a terminal."""
-    title = one["what"] if one["what"].endswith(one["name"]) else f"{one['what']}  {one['name']}"
-    lines = [title, f"  means      {one['meaning']}"]
-    parts: Mapping[str, Any] = one
+    title = (
+        typed_dict["what"]
+        if typed_dict["what"].endswith(typed_dict["name"])
+        else f"{typed_dict['what']}  {typed_dict['name']}"
+    )
+    lines = [title, f"  means      {typed_dict['meaning']}"]
+    parts: Mapping[str, Any] = typed_dict
     for key, label in (
         ("role", "role"),
         ("scope", "scope"),
@@ -218,27 +222,27 @@ def entry_text(one: Explanation) -> list[str]:
     ):
         if parts.get(key):
             lines.append(f"  {label:10} {parts[key]}")
-    if one["what"] != one["fault"]:
-        lines.append(f"  {'fault':10} {one['fault']}")
-    proof = one.get("proof") or (
+    if typed_dict["what"] != typed_dict["fault"]:
+        lines.append(f"  {'fault':10} {typed_dict['fault']}")
+    proof = typed_dict.get("proof") or (
         "this signal alone confirms the fault"
-        if one["decisive"]
+        if typed_dict["decisive"]
         else "needs a second, independent signal"
     )
     lines.append(f"  {'evidence':10} {proof}")
-    lines.append(f"  {'Outrider':10} {one['response']}: {_does(one)}")
-    if one.get("other_responses"):
-        lines.append(f"  {'':10} {one['other_responses']}")
-    lines.append(f"  {'repair':10} {one['repair']}: {REPAIRS[one['repair']]}")
-    if one.get("vendor_action"):
-        lines.append(f"  {'vendor':10} {one['vendor_action']}")
-    severity = one.get("severity")
+    lines.append(f"  {'Outrider':10} {typed_dict['response']}: {_does(typed_dict)}")
+    if typed_dict.get("other_responses"):
+        lines.append(f"  {'':10} {typed_dict['other_responses']}")
+    lines.append(f"  {'repair':10} {typed_dict['repair']}: {REPAIRS[typed_dict['repair']]}")
+    if typed_dict.get("vendor_action"):
+        lines.append(f"  {'vendor':10} {typed_dict['vendor_action']}")
+    severity = typed_dict.get("severity")
     if isinstance(severity, dict):
         lines.append(
             f"  {'severity':10} " + ", ".join(f"{name}: {word}" for name, word in severity.items())
         )
-    if one.get("witnesses"):
-        signals = (f"{kind} ({strength})" for kind, strength in one["witnesses"].items())
+    if typed_dict.get("witnesses"):
+        signals = (f"{kind} ({strength})" for kind, strength in typed_dict["witnesses"].items())
         lines.append(f"  {'signals':10} {', '.join(signals)}")
     for key, label in (
         ("rules", "advice"),
@@ -248,7 +252,7 @@ def entry_text(one: Explanation) -> list[str]:
         for number, text in enumerate(parts.get(key, ())):
             prompt = "$ " if key == "first_commands" else ""
             lines.append(f"  {label if number == 0 else '':10} {prompt}{text}")
-    lines.append(f"  {'source':10} {one['source']}")
+    lines.append(f"  {'source':10} {typed_dict['source']}")
     return lines
 
 
@@ -314,12 +318,14 @@ def _list(texts: tuple[str, ...]) -> str:
 
 def _exits(key: str, codes: CodeBook) -> str:
     """Return a paragraph about ranks that end with a message of this fault; empty if none does."""
-    messages = [one for one in codes.messages.of("job") if one.fault == key and one.role == "cause"]
+    messages = [
+        entry for entry in codes.messages.of("job") if entry.fault == key and entry.role == "cause"
+    ]
     if not messages:
         return ""
     lines = ["", "A rank's own message can name this fault. That takes no node out of service."]
     for text, is_restarted in ((_RESTARTED, True), (_NOT_RESTARTED, False)):
-        names = [f"`{one.name}`" for one in messages if one.is_restarted == is_restarted]
+        names = [f"`{entry.name}`" for entry in messages if entry.is_restarted == is_restarted]
         lines += [f"{text} Messages: {', '.join(names)}."] if names else []
     return "\n".join([*lines, "Their meaning and advice: `outrider explain NAME`.", ""])
 

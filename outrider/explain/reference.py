@@ -139,8 +139,8 @@ def _comment_above(lines: list[str], index: int) -> str:
 def _entries(struct: type[msgspec.Struct]) -> Iterator[str]:
     """Yield the text of each key. Keys that a section has of another one are described there."""
     texts = key_texts(struct)
-    others = [one for one in section_types().values() if one in struct.__bases__]
-    elsewhere = {name for one in others for name in one.__struct_fields__}
+    others = [base for base in section_types().values() if base in struct.__bases__]
+    elsewhere = {name for other in others for name in other.__struct_fields__}
     for field in msgspec.structs.fields(struct):
         if field.name in elsewhere:
             continue
@@ -191,7 +191,11 @@ def type_name(annotation: Any, ending: str = "") -> str:
     arguments = typing.get_args(annotation)
     match typing.get_origin(annotation):
         case typing.Union | types.UnionType:
-            names = [type_name(one, ending) for one in arguments if one is not types.NoneType]
+            names = [
+                type_name(argument, ending)
+                for argument in arguments
+                if argument is not types.NoneType
+            ]
             return _any_of(names)
         case typing.Literal:
             return _any_of([f"`{json.dumps(value)}`" for value in arguments])
@@ -239,7 +243,13 @@ def reference(folder: Path) -> None:
 def man(folder: Path) -> None:
     """Write a manual page for each command into FOLDER, such as ~/.local/share/man/man1."""
     commands = list(all_commands())
-    _write(folder, {f"{_page_name(one)}.1": _manual_page(one, commands) for one in commands})
+    _write(
+        folder,
+        {
+            f"{_page_name(command_help)}.1": _manual_page(command_help, commands)
+            for command_help in commands
+        },
+    )
 
 
 def _write(folder: Path, pages: Mapping[str, str]) -> None:
@@ -265,12 +275,12 @@ def all_commands(context: click.Context | None = None) -> Iterator[CommandHelp]:
     """Yield every command, also those that `--help` leaves out."""
     context = context or click.Context(outrider, info_name="outrider")
     command = context.command
-    options = (one for one in command.params if isinstance(one, click.Option))
+    options = (parameter for parameter in command.params if isinstance(parameter, click.Option))
     yield CommandHelp(
         name=context.command_path,
         usage=" ".join([context.command_path, *command.collect_usage_pieces(context)]),
         text=inspect.cleandoc(command.help or "").replace("\b\n", ""),
-        options=[record for one in options if (record := one.get_help_record(context))],
+        options=[record for option in options if (record := option.get_help_record(context))],
     )
     if isinstance(command, click.Group):
         for name in command.list_commands(context):
@@ -318,9 +328,9 @@ def _manual_page(command: CommandHelp, commands: list[CommandHelp]) -> str:
     lines += [".SH NAME", _roff(f"{name} - {summary}"), ".SH SYNOPSIS", _roff(command.usage)]
     lines += [".SH DESCRIPTION", *(f".PP\n{_roff(part)}" for part in command.text.split("\n\n"))]
     below = [
-        (f"{_page_name(one)}(1)", one.text.partition("\n")[0])
-        for one in commands
-        if one.name.rpartition(" ")[0] == command.name
+        (f"{_page_name(command_help)}(1)", command_help.text.partition("\n")[0])
+        for command_help in commands
+        if command_help.name.rpartition(" ")[0] == command.name
     ]
     for title, entries in (("OPTIONS", command.options), ("COMMANDS", below)):
         if entries:

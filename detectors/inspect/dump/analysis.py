@@ -98,7 +98,7 @@ class _FlightRecords:
         Raises:
             InputError: that is everything, and there are no dumps of other kinds.
         """
-        if not any(one.dump.calls or one.dump.status for one in self.dumps):
+        if not any(file.dump.calls or file.dump.status for file in self.dumps):
             why = "has no recorded collective: set TORCH_FR_BUFFER_SIZE above 0"
             for source in self._sources:
                 self.errors.setdefault(source, InputError(why, file=source.name))
@@ -107,7 +107,7 @@ class _FlightRecords:
         for source, error in self.errors.items():
             source.is_cut_off = True
             source.note(f"{error}; the rest was analyzed")
-        nameless = {one.file for one in self.dumps if one.dump.rank is None}
+        nameless = {file.file for file in self.dumps if file.dump.rank is None}
         for source in self._sources:
             if source.file in nameless:
                 source.note(f"{source.name}: the rank is unknown: name each dump's file rank_N")
@@ -143,11 +143,13 @@ def _behind_prefix(line: str) -> Any:
 def _ranks(sources: Sequence[Source]) -> dict[Source, int | None]:
     """Return the ranks in the paths, by the form that tells the most files apart."""
     forms = [
-        {one: int(match[1]) for one in sources if (match := pattern.search(one.name))}
+        {source: int(match[1]) for source in sources if (match := pattern.search(source.name))}
         for pattern in _RANK_IN_PATH
     ]
     forms.sort(key=lambda form: -len(set(form.values())))
-    return {one: next((form[one] for form in forms if one in form), None) for one in sources}
+    return {
+        source: next((form[source] for form in forms if source in form), None) for source in sources
+    }
 
 
 def _add(
@@ -159,10 +161,10 @@ def _add(
 ) -> None:
     if not more.processes and not more.kernels:
         raise InputError("holds no flight record, no stack and no RAS answer", file=source.name)
-    for one in more.processes:
-        places[id(one)] = source.file
-        if one.rank is None and one.node is None:
-            one.rank = rank
+    for process in more.processes:
+        places[id(process)] = source.file
+        if process.rank is None and process.node is None:
+            process.rank = rank
     stacks.processes += more.processes
     stacks.kernels += more.kernels
 
@@ -175,12 +177,12 @@ def analyze_ras(polls: list[RasPoll], context: Context, file: str | None) -> lis
     if lost := last.dead or last.missing:
         return [_lost(lost, bool(last.dead), context, file)]
     if last.failed:
-        one = last.failed[0]
+        rank = last.failed[0]
         return [
             finding(
                 "job.rank_exit",
-                _subject(one, context),
-                f"NCCL reports an error at this rank: {one.text}.",
+                _subject(rank, context),
+                f"NCCL reports an error at this rank: {rank.text}.",
                 evidence=_lines(last.failed, file),
                 culprit="none",
                 repair="investigate",
@@ -191,7 +193,7 @@ def analyze_ras(polls: list[RasPoll], context: Context, file: str | None) -> lis
 
 
 def _lost(lost: list[RasRank], dead: bool, context: Context, file: str | None) -> Finding:
-    nodes = {one.node for one in lost if one.node}
+    nodes = {rank.node for rank in lost if rank.node}
     subject = _subject(lost[0], context)
     everything = len(nodes) == 1 and len(lost) > 1
     what = "dead (unreachable for RAS)" if dead else "missing"
@@ -211,27 +213,27 @@ def _lost(lost: list[RasRank], dead: bool, context: Context, file: str | None) -
 
 def _lagging(polls: list[RasPoll], context: Context, file: str | None) -> list[Finding]:
     last = polls[-1]
-    behind = {(comm, _name(one)): one for comm, ranks in last.lagging.items() for one in ranks}
+    behind = {(comm, _name(rank)): rank for comm, ranks in last.lagging.items() for rank in ranks}
     if not behind:
         return []
     before = polls[-2] if len(polls) > 1 else None
     same = [
-        one
-        for (comm, name), one in behind.items()
+        rank
+        for (comm, name), rank in behind.items()
         if before is not None
         and any(
-            _name(old) == name and old.count == one.count for old in before.lagging.get(comm, [])
+            _name(old) == name and old.count == rank.count for old in before.lagging.get(comm, [])
         )
         and before.front.get(comm) == last.front.get(comm)
     ]
     if same:
-        ranks = Counter(_name(one) for one in same)
-        one = same[0]
+        ranks = Counter(_name(rank) for rank in same)
+        ras_rank = same[0]
         alone = len(ranks) == 1
         return [
             finding(
                 "job.hang",
-                _subject(one, context) if alone else context.job_subject,
+                _subject(ras_rank, context) if alone else context.job_subject,
                 f"{'One rank lags' if alone else f'{len(ranks)} ranks lag'} behind the others by "
                 "the same count in two polls: it does not come.",
                 evidence=_lines(same, file),
@@ -240,11 +242,11 @@ def _lagging(polls: list[RasPoll], context: Context, file: str | None) -> list[F
                 layers=("communication",),
             )
         ]
-    one = next(iter(behind.values()))
+    ras_rank = next(iter(behind.values()))
     return [
         finding(
             "job.straggler",
-            _subject(one, context),
+            _subject(ras_rank, context),
             "Ranks differ in launched operations in one poll; healthy jobs do that for a moment. "
             "Poll again after 10 s.",
             evidence=_lines(list(behind.values()), file),
@@ -254,18 +256,18 @@ def _lagging(polls: list[RasPoll], context: Context, file: str | None) -> list[F
     ]
 
 
-def _name(one: RasRank) -> int | tuple[str | None, int | None]:
-    return one.rank if one.rank is not None else (one.node, one.pid)
+def _name(rank: RasRank) -> int | tuple[str | None, int | None]:
+    return rank.rank if rank.rank is not None else (rank.node, rank.pid)
 
 
-def _subject(one: RasRank, context: Context) -> Subject:
-    node = (context.node_at(one.node) or one.node) if one.node else None
-    at = context.rank_at(node, one.gpu) if one.gpu is not None else None
+def _subject(ras_rank: RasRank, context: Context) -> Subject:
+    node = (context.node_at(ras_rank.node) or ras_rank.node) if ras_rank.node else None
+    at = context.rank_at(node, ras_rank.gpu) if ras_rank.gpu is not None else None
     rank = (
-        one.rank if at is None else at
+        ras_rank.rank if at is None else at
     )  # a rank in a communicator is the job's rank only in the world's
-    return Subject(node=node, gpu=one.gpu, process=one.pid) | context.rank_subject(rank)
+    return Subject(node=node, gpu=ras_rank.gpu, process=ras_rank.pid) | context.rank_subject(rank)
 
 
 def _lines(ranks: list[RasRank], file: str | None) -> list[EvidenceLine]:
-    return [EvidenceLine(line=one.line, text=one.text, file=file) for one in ranks[:12]]
+    return [EvidenceLine(line=rank.line, text=rank.text, file=file) for rank in ranks[:12]]

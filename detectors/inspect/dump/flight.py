@@ -57,7 +57,7 @@ def analyze_flight_records(
         return _without_ranks(dumps, context)
     if moving:
         return []
-    unread = damaged - latest.keys() | {None for one in dumps if one.dump.rank is None}
+    unread = damaged - latest.keys() | {None for dump_file in dumps if dump_file.dump.rank is None}
     progress, groups = _read_groups(latest)
     waits = find_waits(progress, groups, len(latest))
     head = head_of(waits)
@@ -87,18 +87,18 @@ def _newest(dumps: Iterable[DumpFile]) -> tuple[dict[int, DumpFile], bool]:
     """
     latest: dict[int, DumpFile] = {}
     moving = False
-    for one in dumps:
-        rank = one.dump.rank
+    for dump_file in dumps:
+        rank = dump_file.dump.rank
         if rank is None:
             continue
         before = latest.get(rank)
         if before is not None:
             moving = moving or any(
                 status.completed > before.dump.status[key].completed >= 0
-                for key, status in one.dump.status.items()
+                for key, status in dump_file.dump.status.items()
                 if key in before.dump.status
             )
-        latest[rank] = one
+        latest[rank] = dump_file
     return latest, moving
 
 
@@ -110,8 +110,8 @@ def _read_groups(latest: dict[int, DumpFile]) -> tuple[dict[int, dict[str, Progr
     names: dict[tuple[str, tuple[int, ...]], str] = {}
     titles: Counter[str] = Counter()
     progress: dict[int, dict[str, Progress]] = {rank: {} for rank in latest}
-    for rank, one in sorted(latest.items()):
-        dump = one.dump
+    for rank, dump_file in sorted(latest.items()):
+        dump = dump_file.dump
         records = summarize(dump)
         calls: dict[str, dict[int, Call]] = {}
         for call in dump.calls:
@@ -138,9 +138,9 @@ def _read_groups(latest: dict[int, DumpFile]) -> tuple[dict[int, dict[str, Progr
 def _without_matched_transfers(waits: list[Wait], latest: dict[int, DumpFile]) -> list[Wait]:
     """Drop the sends and receives whose other end is called too: a running job has those."""
     unfinished = {
-        (rank, other_end(call, one.dump.members.get(call.group, ())), "recv" in call.op)
-        for rank, one in latest.items()
-        for call in one.dump.calls
+        (rank, other_end(call, dump_file.dump.members.get(call.group, ())), "recv" in call.op)
+        for rank, dump_file in latest.items()
+        for call in dump_file.dump.calls
         if call.p2p and call.state != "completed"
     }
     unmatched = {
@@ -167,20 +167,23 @@ def _lines(
     shown = []
     for rank in list(ranks)[:8]:
         if rank in latest:
-            one = latest[rank]
+            newest = latest[rank]
             status = ", ".join(
-                f"{one.dump.names.get(key, key)}: enqueued {at.enqueued}, completed {at.completed}"
-                for key, at in one.dump.status.items()
+                f"{newest.dump.names.get(key, key)}: "
+                f"enqueued {at.enqueued}, completed {at.completed}"
+                for key, at in newest.dump.status.items()
             )
-            shown.append(EvidenceLine(line=one.line, text=f"rank {rank}: {status}", file=one.file))
+            shown.append(
+                EvidenceLine(line=newest.line, text=f"rank {rank}: {status}", file=newest.file)
+            )
     for wait in waits[:8]:
         first = next((rank for rank in wait.waiting if rank in latest), None)
         if first is not None:
             for_whom = f" for rank {', '.join(map(str, wait.absent[:8]))}" if wait.absent else ""
             who = ", ".join(map(str, wait.waiting[:16]))
             text = f"group {wait.group}: ranks {who} wait in {_operation(wait)}{for_whom}"
-            one = latest[first]
-            shown.append(EvidenceLine(line=one.line, text=text, file=one.file))
+            newest = latest[first]
+            shown.append(EvidenceLine(line=newest.line, text=text, file=newest.file))
     return shown
 
 
@@ -200,11 +203,11 @@ def _names(ranks: tuple[int, ...]) -> str:
 
 def _blame(head: Head, waits: list[Wait], latest: dict[int, DumpFile], context: Context) -> Finding:
     """Return the finding about the ranks that all others wait for."""
-    direct = [one for one in waits if set(one.absent) & set(head.ranks)]
-    direct = [one for one in direct if one.stuck or not head.stuck]
-    first = min(direct, key=lambda one: (len(one.waiting) + len(one.absent), one.group))
+    direct = [wait for wait in waits if set(wait.absent) & set(head.ranks)]
+    direct = [wait for wait in direct if wait.stuck or not head.stuck]
+    first = min(direct, key=lambda wait: (len(wait.waiting) + len(wait.absent), wait.group))
     call = f"{_operation(first)} of group {first.group}"
-    if head.stuck and all(one.unfinished for one in direct):
+    if head.stuck and all(wait.unfinished for wait in direct):
         seen = (
             f"The GPU of {_names(head.ranks).lower()} stopped before the end of a collective that "
             f"others completed; they wait in {call}."
@@ -216,7 +219,7 @@ def _blame(head: Head, waits: list[Wait], latest: dict[int, DumpFile], context: 
             "it: what runs before it there does not end."
         )
     else:
-        others = len({one.group for one in waits}) - 1
+        others = len({wait.group for wait in waits}) - 1
         chain = f" {others} other groups wait further down the chain." if others else ""
         seen = (
             f"{_names(head.ranks)} never came to {call} and waits for no other: the head of the "
@@ -227,7 +230,9 @@ def _blame(head: Head, waits: list[Wait], latest: dict[int, DumpFile], context: 
         "job.hang",
         _subject(head.ranks, context),
         text,
-        evidence=_lines(head.ranks, latest, direct + [one for one in waits if one not in direct]),
+        evidence=_lines(
+            head.ranks, latest, direct + [wait for wait in waits if wait not in direct]
+        ),
         culprit="gpu" if head.stuck else "node",
         response="restart",
         next_steps=_NEXT,
@@ -251,7 +256,7 @@ def _left_behind(
     if len(behind) != 1:
         return []
     ((rank, (name, number, op)),) = behind.items()
-    peers = [progress[one][name] for one in groups[name][0] if name in progress.get(one, {})]
+    peers = [progress[group][name] for group in groups[name][0] if name in progress.get(group, {})]
     if all(at.completed < number for at in peers):
         return []
     seen = (
@@ -276,10 +281,12 @@ def _left_behind(
 def _without_ranks(dumps: list[DumpFile], context: Context) -> list[Finding]:
     """Return the finding about unfinished calls in dumps of unknown ranks, or none."""
     lines = [
-        EvidenceLine(line=one.line, text="has calls that are not completed", file=one.file)
-        for one in dumps
-        if any(call.state != "completed" for call in one.dump.calls)
-        or any(at.enqueued > at.completed for at in one.dump.status.values())
+        EvidenceLine(
+            line=dump_file.line, text="has calls that are not completed", file=dump_file.file
+        )
+        for dump_file in dumps
+        if any(call.state != "completed" for call in dump_file.dump.calls)
+        or any(at.enqueued > at.completed for at in dump_file.dump.status.values())
     ]
     return [_unknown_rank("the dumps do not name their ranks", lines, context)] if lines else []
 
@@ -300,7 +307,7 @@ def _without_dump(
 ) -> Finding:
     """Return the finding about ranks that have no dump, where all that have one wait for them."""
     ranks = head.ranks
-    total = len({rank for one in waits for rank in (*one.waiting, *one.absent, *one.unknown)})
+    total = len({rank for wait in waits for rank in (*wait.waiting, *wait.absent, *wait.unknown)})
     nodes = {context.ranks[rank][0] for rank in ranks if rank in context.ranks}
     if len(ranks) > max(1, total * MINORITY) and len(nodes) != 1:
         return finding(
@@ -330,7 +337,7 @@ def _desync(
     head: Head, waits: list[Wait], latest: dict[int, DumpFile], context: Context
 ) -> Finding:
     """Return the finding about ranks that called different collectives."""
-    first = next(one for one in waits if one.mismatch)
+    first = next(wait for wait in waits if wait.mismatch)
     alone = len(head.ranks) == 1
     return finding(
         "job.desync",
@@ -345,7 +352,7 @@ def _desync(
 
 def _all_joined(waits: list[Wait], latest: dict[int, DumpFile], context: Context) -> Finding:
     """Return the finding about collectives that no rank is late for."""
-    if len(waits) > 1 and all(one.absent for one in waits):
+    if len(waits) > 1 and all(wait.absent for wait in waits):
         return finding(
             "job.desync",
             context.job_subject,
@@ -353,7 +360,7 @@ def _all_joined(waits: list[Wait], latest: dict[int, DumpFile], context: Context
             evidence=_lines((), latest, waits),
             response="page",
         )
-    first = min(waits, key=lambda one: (len(one.waiting), one.group))
+    first = min(waits, key=lambda wait: (len(wait.waiting), wait.group))
     return finding(
         "job.hang",
         context.job_subject,

@@ -32,7 +32,9 @@ def activity(process: ProcessStack) -> tuple[Activity, Frame | None]:
 def gil_holder(process: ProcessStack) -> Thread | None:
     """Return another thread than the main one that holds the GIL and works."""
     main = process.main
-    return next((one for one in process.threads if one is not main and "gil" in one.flags), None)
+    return next(
+        (thread for thread in process.threads if thread is not main and "gil" in thread.flags), None
+    )
 
 
 def signature(process: ProcessStack) -> str:
@@ -41,7 +43,7 @@ def signature(process: ProcessStack) -> str:
     return (
         ""
         if thread is None
-        else " < ".join(f"{one.function}@{one.file}" for one in thread.frames[:6])
+        else " < ".join(f"{frame.function}@{frame.file}" for frame in thread.frames[:6])
     )
 
 
@@ -102,11 +104,11 @@ class KernelReport:
         context = replace(context, node=self.section.node or context.node)
         found = analyzer_of("kmsg")([source], context)  # type: ignore[list-item]
         return [
-            source.moved(one)
-            for one in found
-            if one.severity >= 2
-            and one.culprit in ("gpu", "node", "link", "nic")
-            and not one.fault.startswith(("storage", "job"))
+            source.moved(candidate)
+            for candidate in found
+            if candidate.severity >= 2
+            and candidate.culprit in ("gpu", "node", "link", "nic")
+            and not candidate.fault.startswith(("storage", "job"))
         ]
 
 
@@ -186,7 +188,7 @@ def _subject(some: list[RankState], context: Context, *, gpu: bool = False) -> S
     Several ranks of one node are named by the node and the first of them.
     """
     first = some[0]
-    one_node = len({one.node for one in some}) == 1
+    one_node = len({state.node for state in some}) == 1
     one_gpu = gpu or len(some) == 1
     return Subject(
         job=context.job_name,
@@ -196,25 +198,27 @@ def _subject(some: list[RankState], context: Context, *, gpu: bool = False) -> S
     )
 
 
-def _is_in_storage(one: RankState, kernel: dict[str, KernelReport]) -> bool:
+def _is_in_storage(state: RankState, kernel: dict[str, KernelReport]) -> bool:
     """Return whether an uninterruptible wait is one for storage.
 
     The kernel says so; or the stack reads or writes, and no driver is in it.
     """
-    report = kernel.get(one.node or "")
+    report = kernel.get(state.node or "")
     if report is not None and (report.storage or report.driver):
         return report.storage and not report.driver
-    return one.activity in ("data", "unknown", "lock")
+    return state.activity in ("data", "unknown", "lock")
 
 
-def _is_in_driver(one: RankState, kernel: dict[str, KernelReport]) -> bool:
+def _is_in_driver(state: RankState, kernel: dict[str, KernelReport]) -> bool:
     """Return whether a rank is stuck in the GPU driver.
 
     It is uninterruptible there, or the kernel reports its task.
     """
-    report = kernel.get(one.node or "")
-    stuck = report is not None and report.driver and (one.process.pid in report.pids or one.blocked)
-    return (one.activity == "gpu" and one.blocked) or stuck
+    report = kernel.get(state.node or "")
+    stuck = (
+        report is not None and report.driver and (state.process.pid in report.pids or state.blocked)
+    )
+    return (state.activity == "gpu" and state.blocked) or stuck
 
 
 def _odd_ranks(
@@ -225,19 +229,19 @@ def _odd_ranks(
     if (
         others
         and len(waiting) > len(others)
-        and (len(others) <= share or len({one.node for one in others}) == 1)
+        and (len(others) <= share or len({state.node for state in others}) == 1)
     ):
         return others
     if len(waiting) < len(ranks) * 0.5:
-        kinds = Counter(one.activity for one in ranks)
+        kinds = Counter(state.activity for state in ranks)
         common, count = kinds.most_common(1)[0]
-        rest = [one for one in ranks if one.activity != common]
+        rest = [state for state in ranks if state.activity != common]
         return rest if rest and count > len(rest) and len(rest) <= share else []
     if others:
         return []
     places: dict[str, list[RankState]] = defaultdict(list)
-    for one in waiting:
-        places[signature(one.process)].append(one)
+    for rank_state in waiting:
+        places[signature(rank_state.process)].append(rank_state)
     smallest = min(places.values(), key=len)
     largest = max(places.values(), key=len)
     return (
@@ -300,12 +304,12 @@ def _blame_odd(
             "job.hang" if first.process.state == "T" else "job.rank_exit",
             _subject(odd, context),
             f"Rank {first.rank} {what}; the others wait for it.",
-            evidence=[one.evidence() for one in odd],
+            evidence=[state.evidence() for state in odd],
             culprit="app",
             response="restart",
         )
     fault, culprit, response, repair, meaning = _MEANING[first.activity]
-    nodes = {one.node for one in odd}
+    nodes = {state.node for state in odd}
     if first.activity == "unknown" and _runs_python(first.process):
         culprit, repair = "app", "fix_app"
         meaning = "running its own Python code"
@@ -322,7 +326,7 @@ def _blame_odd(
         fault,
         _subject(odd, context),
         f"{who}: {meaning}{where}, while the other {len(ranks) - len(odd)} wait: the odd one out.",
-        evidence=[one.evidence() for one in odd[:10]] + (report.evidence() if report else []),
+        evidence=[state.evidence() for state in odd[:10]] + (report.evidence() if report else []),
         culprit=culprit,
         response=response,
         repair=repair,
@@ -337,7 +341,7 @@ def _locked_out(odd: list[RankState], holder: Thread, context: Context) -> Findi
         f"Rank {odd[0].rank}: thread {holder.name!r} holds the "
         f"GIL{f' in {frame.function} ({frame.file})' if frame else ''}, so its main thread cannot "
         "join the collective; the others wait.",
-        evidence=[one.evidence() for one in odd],
+        evidence=[state.evidence() for state in odd],
         culprit="app",
         response="restart",
         repair="fix_app",
@@ -363,26 +367,30 @@ def analyze_stacks(
     dump: StackDump, context: Context, files: dict[int, str | None]
 ) -> list[Finding]:
     """Return one finding, or none where all is ordinary."""
-    ranks = [_rank_state(one, context, files.get(id(one))) for one in dump.processes]
+    ranks = [_rank_state(stack, context, files.get(id(stack))) for stack in dump.processes]
     kernel = {section.node or "": _read_kernel(section) for section in dump.kernels}
-    if hardware := [one for report in kernel.values() for one in report.hardware(context)]:
-        return [max(hardware, key=lambda one: one.severity)]
+    if hardware := [found for report in kernel.values() for found in report.hardware(context)]:
+        return [max(hardware, key=lambda found: found.severity)]
     early = context.within_phase
     storage = [
-        one
-        for one in ranks
-        if one.activity == "storage" or (one.blocked and _is_in_storage(one, kernel))
+        state
+        for state in ranks
+        if state.activity == "storage" or (state.blocked and _is_in_storage(state, kernel))
     ]
     if early:
         return _early(ranks, kernel, context)
-    if any(report.answered for report in kernel.values()) and not any(one.blocked for one in ranks):
+    if any(report.answered for report in kernel.values()) and not any(
+        state.blocked for state in ranks
+    ):
         storage = []  # the server answers again, and no rank is blocked any more
-    gpu = [one for one in ranks if _is_in_driver(one, kernel)]
-    if gpu and (len(gpu) <= max(1, len(ranks) * ODD_SHARE) or len({one.node for one in gpu}) == 1):
+    gpu = [state for state in ranks if _is_in_driver(state, kernel)]
+    if gpu and (
+        len(gpu) <= max(1, len(ranks) * ODD_SHARE) or len({state.node for state in gpu}) == 1
+    ):
         return [_driver(gpu, kernel, context)]
-    waiting = [one for one in ranks if one.activity in _WAITING]
-    others = [one for one in ranks if one.activity not in _WAITING]
-    if storage and (len(others) == len(storage) or any(one.blocked for one in storage)):
+    waiting = [state for state in ranks if state.activity in _WAITING]
+    others = [state for state in ranks if state.activity not in _WAITING]
+    if storage and (len(others) == len(storage) or any(state.blocked for state in storage)):
         return [_storage(storage, ranks, kernel, context)]
     if not ranks:
         return _kernel_only(kernel, context)
@@ -401,7 +409,7 @@ def _early(
 
     Nothing hangs; tasks that the kernel reports as blocked are worth a note.
     """
-    blocked = [one for one in ranks if one.blocked]
+    blocked = [state for state in ranks if state.blocked]
     if not blocked or not any(report.hung for report in kernel.values()):
         return []
     return [
@@ -411,7 +419,7 @@ def _early(
             f"Tasks are blocked in the kernel, but the phase {context.phase} "
             f"({context.phase_elapsed_s:.0f} s) is within its limit of {context.phase_limit:.0f} "
             "s.",
-            evidence=[one.evidence() for one in blocked],
+            evidence=[state.evidence() for state in blocked],
             response="watch",
             state="open",
         )
@@ -427,7 +435,7 @@ def _driver(gpu: list[RankState], kernel: dict[str, KernelReport], context: Cont
         "gpu.driver_hang",
         _subject(gpu, context, gpu=not several),
         f"{who} stuck inside the GPU driver (state {first.process.state or '?'}); the others wait.",
-        evidence=[one.evidence() for one in gpu] + (report.evidence() if report else []),
+        evidence=[state.evidence() for state in gpu] + (report.evidence() if report else []),
         culprit="node" if several else "gpu",
         layers=("application", "hardware") if report else ("application",),
         next_steps=(
@@ -444,16 +452,16 @@ def _storage(
     context: Context,
 ) -> Finding:
     """Blame one node's own client, or the storage that several nodes share."""
-    blocked = [one for one in storage if one.blocked] or storage
-    nodes = {one.node for one in blocked} | {
+    blocked = [state for state in storage if state.blocked] or storage
+    nodes = {state.node for state in blocked} | {
         node for node, report in kernel.items() if report.storage and node
     }
-    lines = [one.evidence() for one in blocked[:10]] + [
+    lines = [state.evidence() for state in blocked[:10]] + [
         line for report in kernel.values() for line in report.evidence()
     ]
     server = next((report.server for report in kernel.values() if report.server), None)
-    nodes_in_dump = len({one.node for one in ranks})
-    fatal = any(one.blocked for one in blocked)
+    nodes_in_dump = len({state.node for state in ranks})
+    fatal = any(state.blocked for state in blocked)
     if len(nodes) == 1 and nodes_in_dump > 1:
         return finding(
             "storage.hang",
@@ -490,21 +498,21 @@ def _storage(
     )
 
 
-def _alone(one: RankState, kernel: dict[str, KernelReport], context: Context) -> list[Finding]:
+def _alone(state: RankState, kernel: dict[str, KernelReport], context: Context) -> list[Finding]:
     """Analyze a single stack: it shows what this process does, not whether that is wrong."""
-    report = kernel.get(one.node or "")
-    if one.blocked and (report is None or report.hung):
+    report = kernel.get(state.node or "")
+    if state.blocked and (report is None or report.hung):
         fault = (
             "gpu.driver_hang"
-            if one.activity == "gpu" or (report and report.driver)
+            if state.activity == "gpu" or (report and report.driver)
             else "storage.hang"
         )
         return [
             finding(
                 fault,
-                _subject([one], context),
+                _subject([state], context),
                 "The process is in an uninterruptible wait (state D).",
-                evidence=[one.evidence(), *(report.evidence() if report else [])],
+                evidence=[state.evidence(), *(report.evidence() if report else [])],
                 culprit="node" if fault == "storage.hang" else "gpu",
                 response="restart" if report else "page",
             )
@@ -512,10 +520,10 @@ def _alone(one: RankState, kernel: dict[str, KernelReport], context: Context) ->
     return [
         finding(
             "job.hang",
-            _subject([one], context),
-            f"One stack only: this process is in {one.activity}. Without the other ranks' stacks "
+            _subject([state], context),
+            f"One stack only: this process is in {state.activity}. Without the other ranks' stacks "
             "it cannot be compared.",
-            evidence=[one.evidence()],
+            evidence=[state.evidence()],
             response="watch",
         )
     ]
@@ -545,8 +553,8 @@ def _together(
     context: Context,
 ) -> list[Finding]:
     """Analyze ranks of which none is odd: all wait, or all do the same."""
-    lines = [one.evidence() for one in ranks[:10]]
-    heard = {one.rank for one in ranks if one.rank is not None}
+    lines = [state.evidence() for state in ranks[:10]]
+    heard = {state.rank for state in ranks if state.rank is not None}
     missing = sorted(set(context.ranks) - heard)
     if (
         missing
@@ -566,11 +574,11 @@ def _together(
                 next_steps=("Get flight records and look for NCCL WARN lines and port counters.",),
             )
         ]
-    common, count = Counter(one.activity for one in ranks).most_common(1)[0]
+    common, count = Counter(state.activity for state in ranks).most_common(1)[0]
     late = _late(context)
     if common in ("data", "storage") and count > len(ranks) * 0.5:
-        some = [one for one in ranks if one.activity == common]
-        if len({one.node for one in some}) > 1 or common == "storage":
+        some = [state for state in ranks if state.activity == common]
+        if len({state.node for state in some}) > 1 or common == "storage":
             return [_storage(some, ranks, kernel, context)]
     known = common in ("eval", "compile", "gc", "debugger")
     return [

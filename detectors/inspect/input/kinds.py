@@ -238,7 +238,7 @@ def _is_stamped_job(lines: list[str]) -> bool:
 def _shows_training(lines: list[str]) -> bool:
     """Return whether one of the last lines is a step or an epoch."""
     records = map(parse_line, lines[-_EXCERPT_LINES_MAX:])
-    return any(one is not None and one.kind in ("step", "progress") for one in records)
+    return any(record is not None and record.kind in ("step", "progress") for record in records)
 
 
 def _has_kernel_report(text: str) -> bool:

@@ -47,15 +47,21 @@ class OtherLines:
             source.on_block = self._read_output_of_tools
 
     def _read_page(self, first: int, block: bytes) -> None:
-        self._lines.extend(one for one in _numbered(first, block) if not _OF_PAGE.match(one[1]))
+        self._lines.extend(
+            numbered for numbered in _numbered(first, block) if not _OF_PAGE.match(numbered[1])
+        )
 
     def _read_records(self, first: int, block: bytes) -> None:
-        self._lines.extend(one for one in _numbered(first, block) if is_machines(one[1]))
+        self._lines.extend(
+            numbered for numbered in _numbered(first, block) if is_machines(numbered[1])
+        )
 
     def _read_output_of_tools(self, first: int, block: bytes) -> None:
         """Keep a job's errors of hardware; its other errors may follow from what the tools say."""
         if any(map(_begins_job, _lines_with_words(block))):
-            self._lines.extend(one for one in _numbered(first, block) if _blames_hardware(one[1]))
+            self._lines.extend(
+                numbered for numbered in _numbered(first, block) if _blames_hardware(numbered[1])
+            )
 
     def _read_kernel_log(self, first: int, block: bytes) -> None:
         # One pass rules out most blocks, of which all lines begin as the first does: `Mar`, `[12`.

@@ -75,8 +75,10 @@ def _last_lines(source: Source, after: int = 0, most: int = _LINES_MAX) -> Itera
 def has_series(lines: list[str]) -> bool:
     """Return whether lines in lower case repeat a result with other values, all of them finite."""
     has_table = any(map(_HEADER.search, lines))
-    results = {one for one in lines if _RESULT.search(one) or (has_table and _ROW.fullmatch(one))}
-    forms = Counter(_FIGURES.sub("", one.partition("%|")[0]) for one in results)
+    results = {
+        line for line in lines if _RESULT.search(line) or (has_table and _ROW.fullmatch(line))
+    }
+    forms = Counter(_FIGURES.sub("", result.partition("%|")[0]) for result in results)
     is_series = max(forms.values(), default=0) >= SERIES_MIN
     return is_series and not any(map(_NOT_FINITE.search, lines))
 
@@ -90,7 +92,7 @@ def ends_with_results(source: Source) -> bool:
 def goes_on_after(source: Source, line: int) -> bool:
     """Return whether more results follow a line than a buffer holds, epochs, or the last step."""
     lines = list(_last_lines(source, line))
-    results = [one for one in lines if _RESULT.search(one)]
+    results = [line for line in lines if _RESULT.search(line)]
     if not results or not has_series(lines):
         return False
     epochs = {found[1] for found in map(_EPOCH.search, lines) if found}

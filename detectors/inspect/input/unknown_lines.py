@@ -51,7 +51,7 @@ def unknown_before(
         has_failed: a launcher reports a failure, so lines below the run's regular end count too.
     """
     found = []
-    for line in (one for one in different_lines(source) if one.line < end):
+    for line in (line for line in different_lines(source) if line.line < end):
         if end - line.line > count:
             break
         record = parse_line(line.text, book=book)
@@ -83,7 +83,7 @@ def unknown_of_job(source: Source, book: MessageBook) -> list[EvidenceLine]:
             if not is_kernel_log(line.text) and says_failure(line.text):
                 found.append(line)
         elif record.kind == "ignored_traceback":  # it excuses its own lines, not those above it
-            found = [one for one in found if says_bad_exit(one.text)]
+            found = [line for line in found if says_bad_exit(line.text)]
         elif record.kind in OF_THE_END:
             return []
         elif record.kind in ("step", "progress"):

@@ -69,9 +69,9 @@ def unread_finding(unread: Sequence[Unread], found: Sequence[Finding]) -> Findin
         found: the findings of the same call. A fault that needs an operator explains what the ranks
             print besides.
     """
-    loud = any(one.severity >= RESPONSES.index("page") for one in found)
-    machine = [one.machine for one in unread]
-    parts = machine if loud else machine + [one.job for one in unread]
+    loud = any(candidate.severity >= RESPONSES.index("page") for candidate in found)
+    machine = [sample.machine for sample in unread]
+    parts = machine if loud else machine + [sample.job for sample in unread]
     count = sum(part.count for part in parts)
     if not count:
         return None
@@ -89,7 +89,7 @@ def unread_finding(unread: Sequence[Unread], found: Sequence[Finding]) -> Findin
     records = [parse_line(line.text) for line in lines if HEADER not in line.text]
     kinds = {record and record.kind for record in records}
     if _OF_NCCL not in lines[0].text or not kinds <= {"nccl_warn", "harmless"}:
-        before = next(filter(None, (one.before_traceback for one in unread)), None)
+        before = next(filter(None, (sample.before_traceback for sample in unread)), None)
         return blind if loud or before is None else _with_error_before(blind, before)
     if "harmless" in kinds:
         return _with_first_warning(blind, "A call of NCCL failed after a warning")

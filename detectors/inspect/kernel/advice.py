@@ -21,32 +21,32 @@ def with_advice(
     """Explain each finding of a machine by an entry for its lines, or by its class's advice."""
     by_line = {line: signal for signal, line in signals}
     return [
-        one
-        if one.data.message or one.state != "open" or one.response == "ignore"
-        else _by_entry(one, by_line, context) or _with_lasting_repair(one)
-        for one in found
+        candidate
+        if candidate.data.message or candidate.state != "open" or candidate.response == "ignore"
+        else _by_entry(candidate, by_line, context) or _with_lasting_repair(candidate)
+        for candidate in found
     ]
 
 
 def _by_entry(
-    one: Finding, by_line: dict[EvidenceLine, Signal], context: Context
+    found: Finding, by_line: dict[EvidenceLine, Signal], context: Context
 ) -> Finding | None:
     """Explain a finding by the first of its lines whose event has an entry of the same class."""
-    signals = [by_line[line] for line in one.evidence if line in by_line]
+    signals = [by_line[line] for line in found.evidence if line in by_line]
     names_module = any("place" in signal.data for signal in signals)  # of the memory, by EDAC
-    if one.xids or names_module or one.fault.startswith("job."):
+    if found.xids or names_module or found.fault.startswith("job."):
         return None
     for signal in signals:
         match = context.messages.find("kernel", signal.text or "", signal.data.get("event", ""))
-        if match and match.message.forms and match.message.fault == one.fault:
-            return with_message(one, match.message)
+        if match and match.message.forms and match.message.fault == found.fault:
+            return with_message(found, match.message)
     return None
 
 
-def _with_lasting_repair(one: Finding) -> Finding:
+def _with_lasting_repair(found: Finding) -> Finding:
     """Say what to do if a reset does not last, after the first commands."""
-    known = FAULTS[one.fault]
-    if one.repair not in _RESETS or one.next_steps != known.first_commands:
-        return one
+    known = FAULTS[found.fault]
+    if found.repair not in _RESETS or found.next_steps != known.first_commands:
+        return found
     lasting = (step for step in known.advice if step.startswith(_IF_IN_VAIN))
-    return replace(one, next_steps=(*one.next_steps[:2], *lasting, *one.next_steps[2:]))
+    return replace(found, next_steps=(*found.next_steps[:2], *lasting, *found.next_steps[2:]))

@@ -165,7 +165,7 @@ def analyze(sources: Sequence[Source], context: Context) -> list[Finding]:
             # A short text was chosen by somebody who misses these links.
             by_design = set() if is_chosen else set(lines_without_bridge(block, number))
             lines = relevant_lines(block, number, known)
-            for at, raw in (one for one in lines if one[0] not in by_design):
+            for at, raw in (line for line in lines if line[0] not in by_design):
                 signal = log.feed(raw)
                 if signal is None and (report := _service_report(raw, context)) is not None:
                     signal = msgspec.structs.replace(report, t=log.t, node=report.node or host)
@@ -215,14 +215,14 @@ def analyze(sources: Sequence[Source], context: Context) -> list[Finding]:
     alone = context.node if len(machines) == 1 and not named_by_others else None
     full_names = labels.spellings.full_names()
     found = [
-        one
+        found
         for name, machine in machines.items()
-        for one in _analyze_machine(alone or full_names.get(name or "", name), machine, context)
+        for found in _analyze_machine(alone or full_names.get(name or "", name), machine, context)
     ]
     if not found and len(sources) == 1 and is_chosen:
         return unassigned_ranges(sources[0], context)
     signals = (pair for machine in machines.values() for pair in machine.signals)
-    return without_echoes(found, {line: one for one, line in signals if one.kind == "xid"})
+    return without_echoes(found, {line: signal for signal, line in signals if signal.kind == "xid"})
 
 
 def _service_report(line: str, context: Context) -> Signal | None:
@@ -259,17 +259,24 @@ def _analyze_machine(node: str | None, machine: _Machine, context: Context) -> l
     if machine.is_newest_first:
         signals = machine.signals[::-1]
     found = [
-        _with_detail(one, machine, context) for one in _replayed(node, machine, signals, context)
+        _with_detail(found, machine, context)
+        for found in _replayed(node, machine, signals, context)
     ]
     found = with_reasons(one_by_gpu(found), machine.signals, context)
     found = _without_consequences(found) + _refused_commands(node, machine.signals, context)
     found = _with_withdrawn_gpus(found, node, machine.signals, context)
     codes = CodeBook(context.overrides)
-    found = with_advice([as_seen_in_file(one, codes) for one in found], machine.signals, context)
+    found = with_advice(
+        [as_seen_in_file(candidate, codes) for candidate in found], machine.signals, context
+    )
     if not context.inventory:  # many boards give a GPU fewer lanes by design
-        narrow = [replace(one, response="watch") for one in found if one.fault == "gpu.slow"]
-        found = [one for one in found if one.fault != "gpu.slow"] + narrow
-    found.sort(key=lambda one: one.fault == "nic.degraded")  # a stuck CPU makes a card time out
+        narrow = [
+            replace(candidate, response="watch")
+            for candidate in found
+            if candidate.fault == "gpu.slow"
+        ]
+        found = [candidate for candidate in found if candidate.fault != "gpu.slow"] + narrow
+    found.sort(key=lambda found: found.fault == "nic.degraded")  # a stuck CPU makes a card time out
     found = as_open_signs(found or _few_corrected(node, machine), machine.signals, context)
     return _by_boot(found, machine, context)
 
@@ -304,54 +311,56 @@ def _with_withdrawn_gpus(
     ]
     lines = [line for _, line in own]
     matches = (context.messages.find("service", line.text) for line in lines)
-    entry = next((one.message for one in matches if one and one.message.name == _WITHDRAWN), None)
+    entry = next(
+        (match.message for match in matches if match and match.message.name == _WITHDRAWN), None
+    )
     if entry is None or entry.role != "cause":
         return found
-    others = [one for one in found if one.data.message != _WITHDRAWN]
-    quiet = [one for one in others if one.response in ("ignore", "watch")]
-    if any(one.fault.startswith("gpu.") and one not in quiet for one in others):
+    others = [candidate for candidate in found if candidate.data.message != _WITHDRAWN]
+    quiet = [found for found in others if found.response in ("ignore", "watch")]
+    if any(found.fault.startswith("gpu.") and found not in quiet for found in others):
         return others
-    of_xids = [one for one in quiet if set(one.evidence) & set(lines)]
+    of_xids = [found for found in quiet if set(found.evidence) & set(lines)]
     uuids = {signal.uuid for signal, _ in own if signal.uuid}
     subject = Subject(node=node, uuid=uuids.pop() if len(uuids) == 1 else None)
-    more = "".join(f" {one.explanation.rstrip('.')}." for one in of_xids[:1])
+    more = "".join(f" {xid.explanation.rstrip('.')}." for xid in of_xids[:1])
     withdrawn = message_finding(entry, subject, lines, more)
-    return [withdrawn, *(one for one in others if one not in of_xids)]
+    return [withdrawn, *(found for found in others if found not in of_xids)]
 
 
-def _with_detail(one: Finding, machine: _Machine, context: Context) -> Finding:
+def _with_detail(found: Finding, machine: _Machine, context: Context) -> Finding:
     """Add what the rest of the log says about a finding, or fails to say."""
-    if one.fault == "node.reboot" and context.job_name is None:
-        how = "after an orderly shutdown" if one.response == "watch" else "no shutdown is logged"
+    if found.fault == "node.reboot" and context.job_name is None:
+        how = "after an orderly shutdown" if found.response == "watch" else "no shutdown is logged"
         why = f"The machine has booted again ({how}). The log does not show whether a job ran."
-        return replace(one, explanation=why, decisive=False)
+        return replace(found, explanation=why, decisive=False)
     for line, frame in machine.traces.values():
-        if one.fault in ("node.panic", "node.hung") and frame and line in one.evidence:
-            return with_module(one, frame)
-    if one.fault != "node.pcie":
-        return with_failed_retirement(one)
+        if found.fault in ("node.panic", "node.hung") and frame and line in found.evidence:
+            return with_module(found, frame)
+    if found.fault != "node.pcie":
+        return with_failed_retirement(found)
     bridges = [
         signal.data
         for signal, _ in machine.signals
-        if signal.pci == one.subject.pci and "bus_first" in signal.data
+        if signal.pci == found.subject.pci and "bus_first" in signal.data
     ]
     below = [
         f"{kind} {pci}"
         for pci, kind in machine.devices.items()
         if any(bus["bus_first"] <= int(pci[5:7], 16) <= bus["bus_last"] for bus in bridges)
-        and pci[:4] == (one.subject.pci or "")[:4]
+        and pci[:4] == (found.subject.pci or "")[:4]
     ]
-    why = f"{one.explanation}; below it: {', '.join(below[:4])}"
-    return replace(one, explanation=why) if below else one
+    why = f"{found.explanation}; below it: {', '.join(below[:4])}"
+    return replace(found, explanation=why) if below else found
 
 
 def _few_corrected(node: str | None, machine: _Machine) -> list[Finding]:
     """Return corrected errors that are too few for a fault: a reader has come because of them."""
     signals = machine.signals
-    memory = [line for one, line in signals if one.data.get("event") == "memory_corrected"]
-    bus = [line for one, line in signals if one.data.get("aer") == "corrected"]
+    memory = [line for signal, line in signals if signal.data.get("event") == "memory_corrected"]
+    bus = [line for signal, line in signals if signal.data.get("aer") == "corrected"]
     of_gpu = any(gpu in line.text for gpu in machine.gpus for line in bus) or any(
-        one.data.get("driver") == "nvidia" for one, _ in signals
+        signal.data.get("driver") == "nvidia" for signal, _ in signals
     )
     why = "The hardware corrected these errors, and no data was lost. " + (
         "A few are normal, and many come from a failing part: this excerpt does not show which."
@@ -387,7 +396,7 @@ def _replayed(
     first = signals[0][0].t if signals else 0.0
     if 0 < first < BOOT_SECONDS:  # a clock of the kernel's own, which begins at the boot
         recording.add(Signal(t=0.0, kind="kernel", data={"event": "boot"}))
-    with_xid = [one.pci for one, _ in signals if one.kind == "xid" and one.pci]
+    with_xid = [signal.pci for signal, _ in signals if signal.kind == "xid" and signal.pci]
     for pci in dict.fromkeys(with_xid + sorted(machine.gpus)):
         # A GPU's bus address may occur before the first line that shows that it is a GPU's.
         recording.add(Signal(t=first, kind="kernel", pci=pci, data={"event": "gpu_identity"}))
@@ -405,9 +414,13 @@ def _replayed(
             recording.add(signal, line)
         others += signal.kind not in ("xid", "sxid")
     found = recording.findings()
-    shown = {line for one in found for line in one.evidence}
-    codes = [one for one in signals if one[0].kind in ("xid", "sxid") and one[1] not in shown]
-    return found + _counted(node, codes, context, is_alone=not any(one.xids for one in found))
+    shown = {line for candidate in found for line in candidate.evidence}
+    codes = [
+        signal for signal in signals if signal[0].kind in ("xid", "sxid") and signal[1] not in shown
+    ]
+    return found + _counted(
+        node, codes, context, is_alone=not any(candidate.xids for candidate in found)
+    )
 
 
 def _counted(
@@ -451,25 +464,31 @@ def _counted(
 def _without_consequences(found: list[Finding]) -> list[Finding]:
     """Leave out a panic, hung tasks and lock-ups that followed a GPU's fatal error."""
     gpus = [
-        one
-        for one in found
-        if one.fault.startswith("gpu.") and one.response in ("drain", "restart") and one.xids
+        candidate
+        for candidate in found
+        if candidate.fault.startswith("gpu.")
+        and candidate.response in ("drain", "restart")
+        and candidate.xids
     ]
     if not gpus:
         return found
     followers = [
-        one
-        for one in found
-        if one.fault in ("gpu.driver_hang", "node.hung", "node.panic") and not one.xids
+        candidate
+        for candidate in found
+        if candidate.fault in ("gpu.driver_hang", "node.hung", "node.panic") and not candidate.xids
     ]
-    return [one for one in found if one not in followers or not _follows(one, gpus[0])]
+    return [
+        candidate
+        for candidate in found
+        if candidate not in followers or not _follows(candidate, gpus[0])
+    ]
 
 
-def _follows(one: Finding, cause: Finding) -> bool:
+def _follows(found: Finding, cause: Finding) -> bool:
     """Return whether a finding's lines are below the cause's first line, in the same file."""
-    if not one.evidence or not cause.evidence:
+    if not found.evidence or not cause.evidence:
         return False
-    first = one.evidence[0]
+    first = found.evidence[0]
     start = cause.evidence[0]
     return first.file == start.file and first.line > start.line
 
@@ -484,7 +503,9 @@ def _refused_commands(node: str | None, signals: SignalLines, context: Context) 
     for pci, lines in devices.items():
         part = context.nic(node=node, nic=pci, netdev=pci, pci=pci)
         processes = dict.fromkeys(int(signal.data["pid"]) for signal, _ in lines)
-        askers = [context.processes.get(one, f"pid {one}") for one in list(processes)[:5]]
+        askers = [
+            context.processes.get(process, f"pid {process}") for process in list(processes)[:5]
+        ]
         commands = sorted({str(signal.data["command"]) for signal, _ in lines})
         why = (
             f"The device refused {', '.join(commands)} {len(lines)} times, asked by "

@@ -43,9 +43,9 @@ class KernelLines:
         """Return the lines."""
         return [text for _, _, text in self._lines]
 
-    def moved(self, one: Finding) -> Finding:
+    def moved(self, found: Finding) -> Finding:
         """Return the finding with the evidence's true line numbers."""
-        return replace(one, evidence=tuple(self.moved_line(line) for line in one.evidence))
+        return replace(found, evidence=tuple(self.moved_line(line) for line in found.evidence))
 
     def moved_line(self, line: EvidenceLine) -> EvidenceLine:
         """Return a line of evidence with its true number and file."""

@@ -29,10 +29,14 @@ def without_echoes(
     """
     links: list[tuple[float, int]] = []
     linkless: list[tuple[float, int]] = []
-    for place, one in enumerate(found):
-        lines = [line for line in one.evidence if line in signals]
+    for place, candidate in enumerate(found):
+        lines = [line for line in candidate.evidence if line in signals]
         own = [line for line in lines if signals[line].value in NVLINK5_XIDS]
-        if one.fault != "gpu.nvlink" or one.response not in ("drain", "restart") or not own:
+        if (
+            candidate.fault != "gpu.nvlink"
+            or candidate.response not in ("drain", "restart")
+            or not own
+        ):
             continue
         named = [line for line in own if signals[line].link is not None]
         if (when := _seconds((named or own)[0].text)) is not None:
@@ -47,8 +51,8 @@ def without_echoes(
                 echoes.setdefault(cause, []).append(place)
     dropped = {place for places in echoes.values() for place in places}
     return [
-        _with_echoes(one, [found[other] for other in echoes.get(place, ())])
-        for place, one in enumerate(found)
+        _with_echoes(candidate, [found[other] for other in echoes.get(place, ())])
+        for place, candidate in enumerate(found)
         if place not in dropped
     ]
 
@@ -66,7 +70,7 @@ def _seconds(line: str) -> float | None:
 def _with_echoes(cause: Finding, echoes: list[Finding]) -> Finding:
     if not echoes:
         return cause
-    count = len({one.subject.node for one in echoes})
+    count = len({found.subject.node for found in echoes})
     nodes = "1 other node" if count == 1 else f"{count} other nodes"
     said = f"Errors of {nodes} at that time name no link of their own, and follow from it."
     return replace(cause, explanation=f"{cause.explanation.rstrip('.')}. {said}")

@@ -37,12 +37,12 @@ def module_frame(block: bytes, first: int, oops: EvidenceLine) -> ModuleFrame | 
     return None
 
 
-def with_module(one: Finding, frame: ModuleFrame) -> Finding:
+def with_module(found: Finding, frame: ModuleFrame) -> Finding:
     """Add the module in the trace to the finding about an oops or a lock-up."""
     step = f"If it returns, try another version of the module {frame.module} or of the kernel."
     return replace(
-        one,
-        explanation=f"{one.explanation.rstrip('.')}; its trace is in the module {frame.module}",
-        evidence=(*one.evidence[:1], frame.line, *one.evidence[1:])[:EVIDENCE_MAX],
-        next_steps=(*one.next_steps[:1], step, *one.next_steps[1:]),
+        found,
+        explanation=f"{found.explanation.rstrip('.')}; its trace is in the module {frame.module}",
+        evidence=(*found.evidence[:1], frame.line, *found.evidence[1:])[:EVIDENCE_MAX],
+        next_steps=(*found.next_steps[:1], step, *found.next_steps[1:]),
     )

@@ -40,30 +40,30 @@ _READ_END: Final = (
 _NO_FAULT: Final = "; by itself no fault"
 
 
-def is_open_gpu_error(one: Finding) -> bool:
+def is_open_gpu_error(found: Finding) -> bool:
     """Return whether a finding is about an Xid, or AMD's like, that is neither over nor ignored."""
-    is_of_gpu = _root(one) is not None or one.data.message == "amdgpu_page_fault"
-    return is_of_gpu and one.state == "open" and one.response != "ignore"
+    is_of_gpu = _root(found) is not None or found.data.message == "amdgpu_page_fault"
+    return is_of_gpu and found.state == "open" and found.response != "ignore"
 
 
-def as_seen_in_file(one: Finding, codes: CodeBook) -> Finding:
+def as_seen_in_file(found: Finding, codes: CodeBook) -> Finding:
     """Say what can cause a finding's Xid, and what tells the causes apart."""
-    root = _root(one)
-    if root is None or one.state != "open" or one.headline:
-        return one
+    root = _root(found)
+    if root is None or found.state != "open" or found.headline:
+        return found
     code = codes.xid(root)
     if code.overridden:
-        return one
-    judged = replace(one, explanation=one.explanation.replace(_NO_FAULT, ""))
-    if one.culprit == "app" and code.role == "app":
+        return found
+    judged = replace(found, explanation=found.explanation.replace(_NO_FAULT, ""))
+    if found.culprit == "app" and code.role == "app":
         return _with_both_causes(judged, code)
-    if one.response != "watch":
-        return one
+    if found.response != "watch":
+        return found
     if root == _REMOVED:
         return replace(
             judged, headline="A program ended with work on a GPU", next_steps=(_READ_END,)
         )
-    known = FAULTS[one.fault]
+    known = FAULTS[found.fault]
     headline = known.summary.rstrip(".")
     if code.action == "CONTACT_SUPPORT" or code.source == UNKNOWN_SOURCE:
         return replace(judged, headline=headline, next_steps=(_ASK_VENDOR,))
@@ -86,23 +86,23 @@ def stopped_program(counted: Finding, numbers: list[int], codes: CodeBook) -> Fi
     return _with_both_causes(stopped, code)
 
 
-def says_only_stopped(one: Finding) -> bool:
+def says_only_stopped(found: Finding) -> bool:
     """Return whether a finding says less about a program's end than the program's own log does."""
-    return _root(one) == _STOPPED
+    return _root(found) == _STOPPED
 
 
-def _with_both_causes(one: Finding, code: Code) -> Finding:
+def _with_both_causes(found: Finding, code: Code) -> Finding:
     if code.scope == "app":
-        return replace(one, headline=_MOSTLY_PROGRAM, next_steps=(_COMPARE, _DEBUG, _TEST_GPU))
+        return replace(found, headline=_MOSTLY_PROGRAM, next_steps=(_COMPARE, _DEBUG, _TEST_GPU))
     of_bus = (_CHECK_BUS,) if code.code in _OF_THE_BUS else ()
     return replace(
-        one,
+        found,
         headline=_EITHER,
         culprit="none",
-        response="page" if one.response == "watch" else one.response,
+        response="page" if found.response == "watch" else found.response,
         next_steps=(_COMPARE, *of_bus, _TEST_GPU),
     )
 
 
-def _root(one: Finding) -> int | None:
-    return next((mark.xid for mark in one.xids if mark.root and not mark.sxid), None)
+def _root(found: Finding) -> int | None:
+    return next((mark.xid for mark in found.xids if mark.root and not mark.sxid), None)

@@ -23,31 +23,36 @@ def as_open_signs(
     found: list[Finding], signals: Sequence[tuple[Signal, EvidenceLine]], context: Context
 ) -> list[Finding]:
     """Mark the findings of one machine that are only watched, and give each its next step."""
-    crashes = {line: one for one, line in signals if one.data.get("event") == "user_fault"}
+    crashes = {line: signal for signal, line in signals if signal.data.get("event") == "user_fault"}
     of_slots = {
         line
-        for one, line in signals
-        if one.data.get("event") == "nic_power" or "gbps_max" in one.data
+        for signal, line in signals
+        if signal.data.get("event") == "nic_power" or "gbps_max" in signal.data
     }
-    has_cause = any(one.response not in ("ignore", "watch") for one in found)
+    has_cause = any(candidate.response not in ("ignore", "watch") for candidate in found)
     judged = []
-    for one in found:
-        entry = context.messages.named(one.data.message) if one.data.message else None
-        is_by_design = one.fault in _BY_DESIGN or of_slots.issuperset(one.evidence)
-        if one.response != "watch" or one.state != "open" or one.xids or is_by_design:
-            judged.append(one)
-        elif one.evidence[0] in crashes:
-            judged.append(_crash(one, crashes, context, has_cause=has_cause))
+    for incident in found:
+        entry = context.messages.named(incident.data.message) if incident.data.message else None
+        is_by_design = incident.fault in _BY_DESIGN or of_slots.issuperset(incident.evidence)
+        if (
+            incident.response != "watch"
+            or incident.state != "open"
+            or incident.xids
+            or is_by_design
+        ):
+            judged.append(incident)
+        elif incident.evidence[0] in crashes:
+            judged.append(_crash(incident, crashes, context, has_cause=has_cause))
         elif not (has_cause and entry is not None and entry.is_general):
-            known = FAULTS[one.fault]
-            advice = known.advice[:1] if one.next_steps == known.first_commands else ()
-            steps = (*advice, *one.next_steps)
-            judged.append(replace(one, prevents_healthy_verdict=True, next_steps=steps))
+            known = FAULTS[incident.fault]
+            advice = known.advice[:1] if incident.next_steps == known.first_commands else ()
+            steps = (*advice, *incident.next_steps)
+            judged.append(replace(incident, prevents_healthy_verdict=True, next_steps=steps))
     return judged
 
 
 def _crash(
-    one: Finding, crashes: dict[EvidenceLine, Signal], context: Context, *, has_cause: bool
+    found: Finding, crashes: dict[EvidenceLine, Signal], context: Context, *, has_cause: bool
 ) -> Finding:
     """Explain crashed processes by the most telling of their lines.
 
@@ -60,20 +65,20 @@ def _crash(
     )
     known = [(match.message, line) for match, line in matches if match]
     if not known:
-        return one
+        return found
     entry, line = min(known, key=lambda each: each[0].is_general)
     if entry.role != "cause":
-        return replace(one, response="ignore")
+        return replace(found, response="ignore")
     names = dict.fromkeys(str(signal.data.get("name", "a process")) for signal in crashes.values())
     is_many = len(crashes) >= CRASHES_MANY
     times = f" {len(crashes)} times" if len(crashes) > 1 else ""
     more = f" In this log, {', '.join(list(names)[:5])} crashed{times}."
     return replace(
-        with_message(one, entry, more),
-        evidence=tuple(dict.fromkeys((line, *one.evidence))),
-        culprit="none" if is_many else entry.culprit or one.culprit,
+        with_message(found, entry, more),
+        evidence=tuple(dict.fromkeys((line, *found.evidence))),
+        culprit="none" if is_many else entry.culprit or found.culprit,
         response="watch" if has_cause else "page" if is_many else entry.asks_for,
-        repair=entry.repair or one.repair,
+        repair=entry.repair or found.repair,
         decisive=False,
         prevents_healthy_verdict=True,
     )

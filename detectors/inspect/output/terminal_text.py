@@ -125,88 +125,90 @@ def _print_summary(shown: list[Finding], answer: Answer) -> None:
 
 def print_harmless(findings: list[Finding]) -> None:
     """Print what was understood and needs no action, such as a job that reached its time limit."""
-    for one in findings[:_LINES_SHOWN]:
-        click.echo(f"{one.explanation} ({one.fault})".translate(_CONTROL))
-        _print_evidence(one)
-        if one.data.advice:
-            _print_next_steps(one)
+    for found in findings[:_LINES_SHOWN]:
+        click.echo(f"{found.explanation} ({found.fault})".translate(_CONTROL))
+        _print_evidence(found)
+        if found.data.advice:
+            _print_next_steps(found)
 
 
-def _print_finding(one: Finding) -> None:
-    what = click.style(_heading(one).translate(_CONTROL), fg=_COLOURS.get(one.response))
-    click.echo(f"{click.style(what, bold=True)} {_certainty(one)}")
-    why = one.explanation.removeprefix(f"{one.headline}.").strip()
+def _print_finding(found: Finding) -> None:
+    what = click.style(_heading(found).translate(_CONTROL), fg=_COLOURS.get(found.response))
+    click.echo(f"{click.style(what, bold=True)} {_certainty(found)}")
+    why = found.explanation.removeprefix(f"{found.headline}.").strip()
     if why:
         _print_field("why", why.translate(_CONTROL))
-    _print_evidence(one, label="" if why else "why")
-    action = _action(one)
+    _print_evidence(found, label="" if why else "why")
+    action = _action(found)
     _print_field("now", action)
-    if not one.decisive and one.state == "open" and (more := _settles(one)):
+    if not found.decisive and found.state == "open" and (more := _settles(found)):
         _print_field("to be sure", more)
-    _print_next_steps(one, done=action)
-    of_class = f"{one.fault}, " if one.data.message else ""
-    facts = f"{of_class}response {one.response}, culprit {one.culprit}"
+    _print_next_steps(found, done=action)
+    of_class = f"{found.fault}, " if found.data.message else ""
+    facts = f"{of_class}response {found.response}, culprit {found.culprit}"
     _print_field(
-        "more", f"{outrider_command('explain', one.data.message or one.fault)}   ({facts})"
+        "more", f"{outrider_command('explain', found.data.message or found.fault)}   ({facts})"
     )
     click.echo()
 
 
-def _certainty(one: Finding) -> str:
-    if one.state == "resolved":
+def _certainty(found: Finding) -> str:
+    if found.state == "resolved":
         return "It healed within the log."
-    if one.decisive:
+    if found.decisive:
         return "Certain."
-    return "Possible." if one.culprit == "none" or one.response == "watch" else "Likely."
+    return "Possible." if found.culprit == "none" or found.response == "watch" else "Likely."
 
 
-def _action(one: Finding) -> str:
+def _action(found: Finding) -> str:
     """Return what an operator does first."""
-    is_quiet = one.response in ("ignore", "watch")
-    is_undecided = one.fault.startswith("job.loss") or bool(one.headline and is_open_gpu_error(one))
+    is_quiet = found.response in ("ignore", "watch")
+    is_undecided = found.fault.startswith("job.loss") or bool(
+        found.headline and is_open_gpu_error(found)
+    )
     if (
-        one.state == "open"
+        found.state == "open"
         and is_quiet
-        and (is_undecided or one.prevents_healthy_verdict)
-        and one.next_steps
+        and (is_undecided or found.prevents_healthy_verdict)
+        and found.next_steps
     ):
-        return one.next_steps[0]
-    if one.state == "resolved" or is_quiet:
+        return found.next_steps[0]
+    if found.state == "resolved" or is_quiet:
         return "Nothing. Look again if it happens more often."
-    repair = _advice(one) or REPAIRS[one.repair]
-    if one.culprit in _PARTS and one.response in _FIRST:
-        return f"{_FIRST[one.response]}{repair}."
-    again = ". Start the job again" if one.response == "restart" else ""
+    repair = _advice(found) or REPAIRS[found.repair]
+    if found.culprit in _PARTS and found.response in _FIRST:
+        return f"{_FIRST[found.response]}{repair}."
+    again = ". Start the job again" if found.response == "restart" else ""
     return f"{repair[:1].upper()}{repair[1:]}{again}."
 
 
-def _advice(one: Finding) -> str | None:
+def _advice(found: Finding) -> str | None:
     """Return the first step where the repair's name says too little, as part of a sentence."""
-    known = FAULTS[one.fault]
-    if one.repair not in _GENERAL_REPAIRS and not one.headline:
+    known = FAULTS[found.fault]
+    if found.repair not in _GENERAL_REPAIRS and not found.headline:
         return None
-    is_to_find = one.repair == "investigate" and one.culprit == known.culprit
-    if one.next_steps and one.next_steps != known.first_commands:
-        step = one.next_steps[0]
-    elif known.advice and (one.repair == known.repair or is_to_find):
+    is_to_find = found.repair == "investigate" and found.culprit == known.culprit
+    if found.next_steps and found.next_steps != known.first_commands:
+        step = found.next_steps[0]
+    elif known.advice and (found.repair == known.repair or is_to_find):
         step = known.advice[0]
     else:
         return None
     return f"{step[:1].lower()}{step[1:]}".rstrip(".")
 
 
-def _settles(one: Finding) -> str | None:
+def _settles(found: Finding) -> str | None:
     """Return which further source would confirm or refute a finding."""
-    if one.culprit in ("app", "data"):
+    if found.culprit in ("app", "data"):
         return None
-    if one.headline and not (one.culprit in ("gpu", "link") and "hardware" not in one.layers):
+    if found.headline and not (found.culprit in ("gpu", "link") and "hardware" not in found.layers):
         return None  # a message has its own advice
-    where = f"of {one.subject.node or 'that machine'}"
-    if "hardware" not in one.layers:
+    where = f"of {found.subject.node or 'that machine'}"
+    if "hardware" not in found.layers:
         return f"inspect the kernel log {where} too: dmesg -x | outrider inspect -"
-    if one.culprit in ("link", "nic", "switch"):
+    if found.culprit in ("link", "nic", "switch"):
         return "compare with the port at the other end: the end with errors of its own is faulty"
-    if one.fault.startswith("gpu."):
+    if found.fault.startswith("gpu."):
         return "see whether it comes back on this GPU with another program"
     return None
 
@@ -215,11 +217,11 @@ def _print_field(label: str, text: str, *, dim: bool = False) -> None:
     click.secho(f"  {label:10} {on_one_line(text)}", dim=dim or None)
 
 
-def _print_next_steps(one: Finding, done: str = "") -> None:
-    steps = [step for step in one.next_steps if step[1:].rstrip(".") not in done]
+def _print_next_steps(found: Finding, done: str = "") -> None:
+    steps = [step for step in found.next_steps if step[1:].rstrip(".") not in done]
     for number, step in enumerate(steps[:_STEPS_SHOWN]):
         _print_field(
-            "" if number else "next", step if one.headline else _with_names(step, one.subject)
+            "" if number else "next", step if found.headline else _with_names(step, found.subject)
         )
 
 
@@ -235,10 +237,10 @@ def _with_names(step: str, subject: Subject) -> str:
     return fill_in(step, known)
 
 
-def _print_evidence(one: Finding, label: str = "") -> None:
-    for number, line in enumerate(one.evidence[:_LINES_SHOWN]):
+def _print_evidence(found: Finding, label: str = "") -> None:
+    for number, line in enumerate(found.evidence[:_LINES_SHOWN]):
         text = line.text[:200].expandtabs(8).translate(_CONTROL)
         _print_field("" if number else label, f"{line.place}  {text}", dim=True)
-    count = one.data.unread_lines or len(one.evidence)
+    count = found.data.unread_lines or len(found.evidence)
     if (more := count - _LINES_SHOWN) > 0:
         _print_field("", f".. {more} more line{'s' * (more != 1)}", dim=True)

@@ -44,7 +44,7 @@ def analyze(sources: Sequence[Source], context: Context) -> list[Finding]:
     Raises:
         InputError: a file is not such a report, is too large, or has no result.
     """
-    return judge([one for source in sources for one in _reports(source, context)], context)
+    return judge([report for source in sources for report in _reports(source, context)], context)
 
 
 def judge(reports: Sequence[Report], context: Context) -> list[Finding]:
@@ -57,12 +57,12 @@ def judge(reports: Sequence[Report], context: Context) -> list[Finding]:
         by_source.setdefault(source, []).extend(
             (
                 entry,
-                _subject(one, context),
-                EvidenceLine(line=one.line, text=one.text, file=source.file),
+                _subject(field, context),
+                EvidenceLine(line=field.line, text=field.text, file=source.file),
             )
-            for entry, one in _faulty(fields, context)
+            for entry, field in _faulty(fields, context)
         )
-    return [one for reported in by_source.values() for one in by_subject(reported, context)]
+    return [found for reported in by_source.values() for found in by_subject(reported, context)]
 
 
 def by_subject(reported: Iterable[Reported], context: Context) -> list[Finding]:
@@ -83,7 +83,7 @@ def _reports(source: Source, context: Context) -> list[Report]:
     if is_of_hosts(source.head_text):
         outputs = outputs_by_host(_text(source))
         source.is_understood = True
-        return [one for lines in outputs.values() for one in _reports_of_host(lines, source)]
+        return [report for lines in outputs.values() for report in _reports_of_host(lines, source)]
     text = source.head_text
     read = reader_of(text) or (read_tools if tools_in(text) else None)
     if read is None:
@@ -117,12 +117,12 @@ def _reports_of_host(lines: list[HostLine], source: Source) -> list[Report]:
     fields, damage = _fields(read, text) if read else ([], None)
     if damage := damage or _kernel_line_above(text):
         source.note_gap(f"the output of {host or 'no machine'}: {damage}")
-    others = [one for one in lines if not _AROUND_OUTPUT.fullmatch(one.text.strip())]
+    others = [line for line in lines if not _AROUND_OUTPUT.fullmatch(line.text.strip())]
     if not fields and (host or others):
         _, number, said = (others or lines)[0]
         whose = f" of {host}" if host else ""
         source.note_gap(f"line {number}{whose} is no report, and was not read: {said[:200]!r}")
-    fields = [one._replace(line=lines[one.line - 1].number) for one in fields]
+    fields = [field._replace(line=lines[field.line - 1].number) for field in fields]
     return [report.on(host) for report in reports_of(fields, source)]
 
 
@@ -130,11 +130,11 @@ def _with_gpu_count(report: Report, context: Context) -> Report:
     """Compare the GPUs that a report lists with those of the driver and of the site."""
     source, fields = report
     expected = context.expected_gpus or 0
-    count = next((one for one in fields if one.text.startswith(ATTACHED_GPUS)), None)
+    count = next((field for field in fields if field.text.startswith(ATTACHED_GPUS)), None)
     said = count.text.removeprefix(ATTACHED_GPUS) if count else ""
     attached = int(said) if said.isdecimal() and len(said) < 6 else None
     listed = max(
-        len({one.pci for one in fields} - {None}), len({one.gpu for one in fields} - {None})
+        len({field.pci for field in fields} - {None}), len({field.gpu for field in fields} - {None})
     )
     wanted = expected if attached is None else attached
     if listed < wanted and (listed or count):
@@ -166,7 +166,9 @@ def _faulty(fields: Iterable[Field], context: Context) -> list[tuple[Message, Fi
     """Return the fields that are not healthy, each after its entry."""
     matches = ((context.messages.find("report", field.text), field) for field in fields)
     return [
-        (match.message, one) for match, one in matches if match and match.message.role == "cause"
+        (match.message, field)
+        for match, field in matches
+        if match and match.message.role == "cause"
     ]
 
 

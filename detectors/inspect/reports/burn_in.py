@@ -64,9 +64,11 @@ class BurnIn:
             await asyncio.to_thread(self._read, is_first=False)
         await loading
         found = [
-            one for one in self._recording.findings() if one.response not in ("ignore", "watch")
+            candidate
+            for candidate in self._recording.findings()
+            if candidate.response not in ("ignore", "watch")
         ]
-        return [*self._failures, *(f"{one.fault}: {one.explanation}" for one in found)]
+        return [*self._failures, *(f"{fault.fault}: {fault.explanation}" for fault in found)]
 
     async def _load(self, load: Sequence[str], end: float) -> None:
         while (failure := (await run_command(load, LOAD_SECONDS_MAX)).failure) is None:

@@ -19,11 +19,13 @@ class Report(NamedTuple):
     @property
     def uuids(self) -> dict[str | None, str]:
         """The UUID of each GPU by its address."""
-        return {one.pci: one.text for one in self.fields if "uuid: GPU-" in one.text}
+        return {field.pci: field.text for field in self.fields if "uuid: GPU-" in field.text}
 
     def on(self, node: str | None) -> "Report":
         """Return the report with a machine for the fields that name none."""
-        return Report(self.source, [one._replace(node=one.node or node) for one in self.fields])
+        return Report(
+            self.source, [field._replace(node=field.node or node) for field in self.fields]
+        )
 
 
 def reports_of(fields: Sequence[Field], source: Source) -> list[Report]:
@@ -47,22 +49,22 @@ def by_prompts(
     labels = MachineLabels()
     labels.begin_file(source.name)
     labels.begin_block(1, text.encode())
-    lines = sorted({one.title_line for one in fields if one.title_line} or faulty)
+    lines = sorted({field.title_line for field in fields if field.title_line} or faulty)
     hosts = {line: labels.host_of(line, "") for line in lines}
     is_named_later = bool(fields[0].title_line)  # by `by_files`
     for note in labels.notes(is_node_known=is_named_later or context.node is not None):
         source.note(note)
     if len(set(hosts.values())) == 1:  # one prompt may be a container's
         return fields
-    return [one._replace(node=hosts.get(one.title_line or one.line)) for one in fields]
+    return [field._replace(node=hosts.get(field.title_line or field.line)) for field in fields]
 
 
 def by_files(reports: Sequence[Report], context: Context) -> list[Report]:
     """Name machines by their files, where several reports of one tool name none."""
     by_tool: dict[str, list[int]] = {}
     for at, report in enumerate(reports):
-        if not any(one.node or one.job for one in report.fields):
-            is_whole = any(one.title_line for one in report.fields)
+        if not any(field.node or field.job for field in report.fields):
+            is_whole = any(field.title_line for field in report.fields)
             tool = "nvidia-smi -q" if is_whole else report.fields[0].text.split()[0]
             by_tool.setdefault(tool, []).append(at)
     names: dict[int, str] = {}
@@ -75,7 +77,7 @@ def by_files(reports: Sequence[Report], context: Context) -> list[Report]:
             f"machines are named by their files: {listed(dict.fromkeys(names.values()))}; if "
             "these reports are of one machine, name its `node` in --context"
         )
-    return [one.on(names[at]) if at in names else one for at, one in enumerate(reports)]
+    return [report.on(names[at]) if at in names else report for at, report in enumerate(reports)]
 
 
 def _are_of_one_machine(reports: Sequence[Report], context: Context) -> bool:
@@ -90,10 +92,10 @@ def _are_of_one_machine(reports: Sequence[Report], context: Context) -> bool:
 def _names(reports: Sequence[Report]) -> list[str]:
     """Return each report's file, with the line of its title if the file has several."""
     files = file_names([report.source for report in reports])
-    shared = {one.source for one, after in pairwise(reports) if one.source is after.source}
+    shared = {report.source for report, after in pairwise(reports) if report.source is after.source}
     return [
-        f"{files[one.source]}:{one.fields[0].title_line}"
-        if one.source in shared
-        else files[one.source]
-        for one in reports
+        f"{files[report.source]}:{report.fields[0].title_line}"
+        if report.source in shared
+        else files[report.source]
+        for report in reports
     ]

@@ -166,9 +166,9 @@ def _join_across_late_steps(episodes: list[Episode]) -> None:
     if len(episodes) < 2:
         return
     before, end = episodes[-2:]
-    is_unexplained = bool(end.of(*EXITS)) and all(tier(one) < 2 for one in end.records)
+    is_unexplained = bool(end.of(*EXITS)) and all(tier(event) < 2 for event in end.records)
     is_near = end.records[0].order - before.records[-1].order <= LATE_STEPS_MAX
-    is_uncaught = any(_UNCAUGHT.search(one.record.text) for one in before.records)
+    is_uncaught = any(_UNCAUGHT.search(event.record.text) for event in before.records)
     if is_unexplained and is_near and is_uncaught and not before.of(*EXITS):
         end.records[:0] = before.records
         end.counts += before.counts
@@ -181,7 +181,7 @@ def _keep_unread(log: TrainingLog, silent: list[Episode]) -> None:
     Args:
         silent: episodes that ended without progress, and about which there is nothing to say.
     """
-    unread = [one for episode in silent for one in episode.records if _is_serious(one)]
+    unread = [event for episode in silent for event in episode.records if _is_serious(event)]
     last = log.episodes[-1] if log.episodes else None
     if log.success is not None:
         return
@@ -189,12 +189,12 @@ def _keep_unread(log: TrainingLog, silent: list[Episode]) -> None:
         if log.unread and not unread and (warning := failed_nccl_call(log.unread[0], log)):
             log.sources[0].unread.job.add(warning)
         unread += log.unread
-    for one in unread:
-        log.sources[0].unread.job.add(one.evidence())
+    for logged in unread:
+        log.sources[0].unread.job.add(logged.evidence())
 
 
-def _is_serious(one: LogRecord) -> bool:
+def _is_serious(event: LogRecord) -> bool:
     """Return whether a record is an error of CUDA or a serious warning of NCCL."""
-    if one.kind == "ib_async":
+    if event.kind == "ib_async":
         return False  # an error of a port has a finding; its other events are no trouble
-    return one.kind == "cuda_error" or "NCCL WARN" in one.record.text
+    return event.kind == "cuda_error" or "NCCL WARN" in event.record.text

@@ -142,15 +142,21 @@ def find_hang(episode: Episode, log: TrainingLog, context: Context) -> Finding |
     if mismatch or (head is not None and head.desync):
         return _desync(head, waits, mismatch, context)
     suspects, how = _suspects(episode, reports, stuck, head, waits, log, context)
-    evidence = [one.evidence() for one in reports[:4]] + [one.evidence() for one in waits[:6]]
+    evidence = [event.evidence() for event in reports[:4]] + [
+        event.evidence() for event in waits[:6]
+    ]
     if not suspects:
         if not evidence and (blocked := episode.of("watchdog_stuck")):
-            quoted = [one.evidence() for one in blocked[:4]]
+            quoted = [event.evidence() for event in blocked[:4]]
             return outcome_finding("watchdog_blocked", context.job_subject, quoted, context)
-        return _no_suspect(waits, evidence or [one.evidence() for one in stuck[:4]], log, context)
+        return _no_suspect(
+            waits, evidence or [event.evidence() for event in stuck[:4]], log, context
+        )
     lines = [*_last_phases(suspects, log), *episode.records, *episode.progress]
     own = [
-        one.evidence() for one in lines if one.record.rank in suspects and one.kind not in _TIMEOUTS
+        event.evidence()
+        for event in lines
+        if event.record.rank in suspects and event.kind not in _TIMEOUTS
     ]
     if _reason(own) is None and waits:
         own += last_lines(log, suspects[0], waits[0])
@@ -162,12 +168,12 @@ def find_hang(episode: Episode, log: TrainingLog, context: Context) -> Finding |
 def _collective_waits(waits: list[LogRecord], log: TrainingLog, context: Context) -> list[Wait]:
     """Return who waits for whom, by what the ranks' watchdogs print."""
     records: dict[int, dict[str, GroupRecord]] = {}
-    for one in waits:
-        rank = one.record.rank
+    for event in waits:
+        rank = event.record.rank
         if rank is None:
             continue
         mine = records.setdefault(rank, {})
-        signal = to_signal(one.record, 0.0)
+        signal = to_signal(event.record, 0.0)
         payload = None if signal is None else validate(signal)[1]
         reported: dict[str, GroupRecord] = {}
         if isinstance(payload, FlightRecordPayload):
@@ -181,7 +187,7 @@ def _collective_waits(waits: list[LogRecord], log: TrainingLog, context: Context
     # A log does not say who is in a group: only those that print are known.
     groups = {name: [[rank for rank, mine in progress.items() if name in mine]] for name in names}
     found = find_waits(progress, groups, len(progress))
-    printed = {one.record.rank for one in waits}
+    printed = {event.record.rank for event in waits}
     filed = {rank for source in log.sources if (rank := rank_of_file(source.name)) is not None}
     # Files may be named after local ranks, which are not the ones that their lines name.
     ranks = set(context.ranks) or (filed if printed <= filed else set())
@@ -206,9 +212,9 @@ def _last_phases(suspects: list[int], log: TrainingLog) -> list[LogRecord]:
 
     A phase of which the end was reported too is left out.
     """
-    last = {one.record.rank: one for one in log.progress if one.record.rank in suspects}
+    last = {event.record.rank: event for event in log.progress if event.record.rank in suspects}
     ended = ("saved", "resumed", "attempt", "fresh_start")
-    return [one for one in last.values() if one.kind not in ended]
+    return [event for event in last.values() if event.kind not in ended]
 
 
 def _suspects(
@@ -222,20 +228,22 @@ def _suspects(
 ) -> tuple[list[int], str]:
     """Return the odd ranks and how they are known, the surest source first."""
     for kinds, how in _REPORTS:
-        ranks = sorted({rank for one in reports if one.kind in kinds for rank in one.details.ranks})
+        ranks = sorted(
+            {rank for event in reports if event.kind in kinds for rank in event.details.ranks}
+        )
         if ranks and _are_few(ranks, log, context):
             return ranks, how
     if head is not None and not head.missing and _are_few(list(head.ranks), log, context):
         return list(head.ranks), "it enqueued less than the others, which wait for it"
     if (behind := _behind(waits)) and _are_few(behind, log, context):
         return behind, _COMPLETED_LESS
-    own = sorted({one.record.rank for one in stuck if one.record.rank is not None})
+    own = sorted({event.record.rank for event in stuck if event.record.rank is not None})
     if own and _are_few(own, log, context):
         return own, "its own watchdog reports that it is stuck"
     slow = sorted(
-        {one.record.rank for one in episode.of("loader_stall") if one.record.rank is not None}
+        {event.record.rank for event in episode.of("loader_stall") if event.record.rank is not None}
     )
-    waiting = {one.record.rank for one in waits}
+    waiting = {event.record.rank for event in waits}
     if slow and (len(slow) <= 2 or (waiting and not waiting & set(slow))):
         return slow, "its own lines say that it waits for data"
     if head is not None and head.missing:
@@ -247,17 +255,17 @@ def _suspects(
 
 def _behind(waits: list[LogRecord]) -> list[int]:
     """Return the ranks that timed out in an earlier collective than most of their one group."""
-    timed_out = [one for one in waits if one.kind in ("watchdog_timeout", "watchdog_status")]
-    if len({one.details.group for one in timed_out} - {None}) > 1 or any(
-        one.details.op in ("SEND", "RECV", "COALESCED") for one in timed_out
+    timed_out = [event for event in waits if event.kind in ("watchdog_timeout", "watchdog_status")]
+    if len({event.details.group for event in timed_out} - {None}) > 1 or any(
+        event.details.op in ("SEND", "RECV", "COALESCED") for event in timed_out
     ):
         return []  # their numbers cannot be compared
     first: dict[int, int] = {}
-    for one in timed_out:
-        completed = one.details.completed
-        number = one.details.seq if completed is None else completed + 1
-        if one.record.rank is not None and number is not None:
-            first.setdefault(one.record.rank, number)
+    for logged in timed_out:
+        completed = logged.details.completed
+        number = logged.details.seq if completed is None else completed + 1
+        if logged.record.rank is not None and number is not None:
+            first.setdefault(logged.record.rank, number)
     if not first:
         return []
     usual, count = Counter(first.values()).most_common(1)[0]
@@ -278,17 +286,17 @@ def _desync(
     if head is not None and head.desync:
         ranks = list(head.ranks)
         text = f"{head.text[:1].upper()}{head.text[1:]}: the program's order differs."
-        odd = [one for one in waits if one.record.rank in ranks]
-        lines = odd[:2] + [one for one in waits if one not in odd][:4]
+        odd = [event for event in waits if event.record.rank in ranks]
+        lines = odd[:2] + [event for event in waits if event not in odd][:4]
     else:
-        ranks = [one.record.rank for one in mismatch if one.record.rank is not None][:1]
+        ranks = [event.record.rank for event in mismatch if event.record.rank is not None][:1]
         text = "Ranks called different collectives: the program's order differs."
         lines = mismatch
     return finding(
         "job.desync",
         context.rank_subject(ranks[0] if len(ranks) == 1 else None),
         text,
-        evidence=[one.evidence() for one in lines],
+        evidence=[event.evidence() for event in lines],
         response="page",
     )
 
@@ -297,8 +305,10 @@ def _no_suspect(
     waits: list[LogRecord], evidence: list[EvidenceLine], log: TrainingLog, context: Context
 ) -> Finding:
     """Return the finding about a collective for which no rank is late."""
-    operations = Counter(one.details.op for one in waits if one.details.op)
-    is_first = {one.details.seq for one in waits} - {None} == {1} and not log.figures.has_steps()
+    operations = Counter(event.details.op for event in waits if event.details.op)
+    is_first = {event.details.seq for event in waits} - {None} == {
+        1
+    } and not log.figures.has_steps()
     inside = f" They waited in {operations.most_common(1)[0][0]}." if operations else ""
     name = "first_collective_timed_out" if is_first else "collective_timed_out"
     return outcome_finding(name, context.job_subject, evidence, context, inside + _hint(waits))
@@ -307,9 +317,9 @@ def _no_suspect(
 def _hint(waits: list[LogRecord]) -> str:
     """Return what the sizes of the collectives that timed out suggest, as a further sentence."""
     sizes = {
-        one.details.numel_in
-        for one in waits
-        if one.details.op == "ALLREDUCE" and one.details.numel_in is not None
+        event.details.numel_in
+        for event in waits
+        if event.details.op == "ALLREDUCE" and event.details.numel_in is not None
     }
     if 1 not in sizes:
         return ""
@@ -420,11 +430,11 @@ class Complaint:
 def complaints(episode: Episode, log: TrainingLog, context: Context) -> list[Complaint]:
     """Return all complaints about a peer, with names in place of addresses where they are known."""
     found = []
-    for one in episode.of(
+    for event in episode.of(
         "ib_completion", "peer_closed", "peer_reset", "peer_connect", "ib_call", "gloo_closed"
     ):
-        peer = one.details.peer
-        gid = one.details.remote_gid
+        peer = event.details.peer
+        gid = event.details.remote_gid
         part = next(
             (part for part in context.inventory if gid and part.gid and _same_gid(part.gid, gid)),
             None,
@@ -434,31 +444,37 @@ def complaints(episode: Episode, log: TrainingLog, context: Context) -> list[Com
             or (log.node_at(peer, context) if peer else None)
             or (peer.partition("<")[0] if peer else None)
         )
-        nic = one.details.nic or _local_nic(one, context)
+        nic = event.details.nic or _local_nic(event, context)
         found.append(
             Complaint(
-                one, one.record.node, nic, remote, part.nic if part else None, gid, _status(one)
+                event,
+                event.record.node,
+                nic,
+                remote,
+                part.nic if part else None,
+                gid,
+                _status(event),
             )
         )
     return found
 
 
-def _status(one: LogRecord) -> int | None:
+def _status(event: LogRecord) -> int | None:
     """Return the work completion status.
 
     A queue pair that cannot be connected in time counts as a retry that ran out.
     """
-    if one.kind == "ib_call" and "imed out" in (one.details.error or ""):
+    if event.kind == "ib_call" and "imed out" in (event.details.error or ""):
         return RETRIES_EXCEEDED
-    return one.details.status
+    return event.details.status
 
 
 def _same_gid(one: str, other: str) -> bool:
     return one.lower().removeprefix("::ffff:") == other.lower().removeprefix("::ffff:")
 
 
-def _local_nic(one: LogRecord, context: Context) -> str | None:
-    gid = one.details.local_gid
+def _local_nic(event: LogRecord, context: Context) -> str | None:
+    gid = event.details.local_gid
     part = next(
         (part for part in context.inventory if gid and part.gid and _same_gid(part.gid, gid)), None
     )
@@ -474,7 +490,9 @@ def find_recovered_errors(episode: Episode, log: TrainingLog, context: Context) 
         "ib_completion", "ib_async", "ib_recovery", "ib_call", "peer_reset", "peer_closed"
     )
     serious = [
-        one for one in events if one.kind in ("ib_completion", "ib_recovery") or _is_bad_event(one)
+        event
+        for event in events
+        if event.kind in ("ib_completion", "ib_recovery") or _is_bad_event(event)
     ]
     if not serious:
         return []
@@ -488,8 +506,12 @@ def find_recovered_errors(episode: Episode, log: TrainingLog, context: Context) 
         if slower
         else ""
     )
-    down = [one for one in events if _is_bad_event(one)]
-    up = [one for one in events if one.kind == "ib_async" and "active" in (one.details.event or "")]
+    down = [event for event in events if _is_bad_event(event)]
+    up = [
+        event
+        for event in events
+        if event.kind == "ib_async" and "active" in (event.details.event or "")
+    ]
     return [
         finding(
             "link.errors",
@@ -497,7 +519,7 @@ def find_recovered_errors(episode: Episode, log: TrainingLog, context: Context) 
             "A transport error was survived: the library went on over what is left."
             + speed
             + " A restart would cost more than it saves.",
-            evidence=[one.evidence() for one in events],
+            evidence=[event.evidence() for event in events],
             culprit="link",
             response="page" if degraded or not (up or slower) or (down and not up) else "watch",
             state="open" if degraded or (down and not up) else "resolved",
@@ -506,19 +528,21 @@ def find_recovered_errors(episode: Episode, log: TrainingLog, context: Context) 
     ]
 
 
-def _is_bad_event(one: LogRecord) -> bool:
-    return one.kind == "ib_async" and any(
-        word in (one.details.event or "").lower() for word in ("err", "fatal", "down")
+def _is_bad_event(event: LogRecord) -> bool:
+    return event.kind == "ib_async" and any(
+        word in (event.details.event or "").lower() for word in ("err", "fatal", "down")
     )
 
 
 def _local_place(events: list[LogRecord], context: Context) -> Subject:
     """Return the node, device and port that most lines name on their own side."""
     places = Counter(
-        (one.record.node or context.node, one.details.nic) for one in events if one.details.nic
+        (event.record.node or context.node, event.details.nic)
+        for event in events
+        if event.details.nic
     )
     if not places:
-        nodes = Counter(one.record.node for one in events if one.record.node)
+        nodes = Counter(event.record.node for event in events if event.record.node)
         return Subject(node=nodes.most_common(1)[0][0] if nodes else None)
     (node, nic), _ = places.most_common(1)[0]
     return Subject(node=node, nic=nic, port=_port_of(nic, events))
@@ -526,7 +550,7 @@ def _local_place(events: list[LogRecord], context: Context) -> Subject:
 
 def _port_of(nic: str | None, events: list[LogRecord]) -> int | None:
     """Return the first port of a device that a line names."""
-    named = (one.details.port for one in events if one.details.nic == nic)
+    named = (event.details.port for event in events if event.details.nic == nic)
     return next((port for port in named if port is not None), None)
 
 
@@ -534,24 +558,30 @@ def find_network_fault(episode: Episode, log: TrainingLog, context: Context) -> 
     """Return the fault of the transport; None: no rank reports errors of the transport."""
     lines = complaints(episode, log, context)
     hard = [
-        one
-        for one in lines
-        if one.status is not None
-        and IB_STATUS.get(one.status)
-        and IB_STATUS[one.status].blame != "secondary"
+        complaint
+        for complaint in lines
+        if complaint.status is not None
+        and IB_STATUS.get(complaint.status)
+        and IB_STATUS[complaint.status].blame != "secondary"
     ]
     # An event that has an entry is about a queue's requests, not about its port.
-    events = [one for one in episode.of("ib_async") if _is_bad_event(one) and not one.record.entry]
-    code = [one for one in hard if one.status is not None and IB_STATUS[one.status].blame == "code"]
+    events = [
+        event for event in episode.of("ib_async") if _is_bad_event(event) and not event.record.entry
+    ]
+    code = [
+        complaint
+        for complaint in hard
+        if complaint.status is not None and IB_STATUS[complaint.status].blame == "code"
+    ]
     if code and len(code) == len(hard):
         return _code_bug(code, context)
     # A device that may not touch its own memory says nothing about a peer or a link.
-    refused = [one for one in hard if one.status == LOCAL_PROTECTION]
+    refused = [complaint for complaint in hard if complaint.status == LOCAL_PROTECTION]
     if refused and len(refused) == len(hard) and not events:
         return _refused_memory(refused, context)
-    hard = [one for one in hard if one not in refused]
+    hard = [complaint for complaint in hard if complaint not in refused]
     if lines and not events and _is_starting(episode, hard or lines[:1], log, context):
-        evidence = [one.record.evidence() for one in hard or lines]
+        evidence = [complaint.record.evidence() for complaint in hard or lines]
         subject = Subject(job=context.job_name, node=lines[0].local)
         return start_finding(lines[0].record, subject, evidence, context)
     if hard or events:
@@ -565,7 +595,7 @@ def find_network_fault(episode: Episode, log: TrainingLog, context: Context) -> 
             "job.desync",
             context.job_subject,
             "Two ranks called different operations or sizes.",
-            evidence=[one.evidence() for one in mismatch],
+            evidence=[event.evidence() for event in mismatch],
         )
     return _lost_peer(lines, log, context)
 
@@ -577,9 +607,13 @@ def _is_starting(
 
     Complaints of several machines about one other do show a part.
     """
-    if log.figures.has_steps() or len({one.local for one in hard}) > 2 or context.inventory:
+    if (
+        log.figures.has_steps()
+        or len({complaint.local for complaint in hard}) > 2
+        or context.inventory
+    ):
         return False
-    is_connecting = bool(hard) and all(one.record.kind == "ib_call" for one in hard)
+    is_connecting = bool(hard) and all(complaint.record.kind == "ib_call" for complaint in hard)
     return is_connecting or bool(episode.of("connecting_frame"))
 
 
@@ -589,18 +623,20 @@ def _can_blame(lines: list[Complaint], log: TrainingLog, context: Context) -> bo
     They do after a step, at a site that the context describes, and about more than two paths.
     """
     is_known_site = bool(context.ranks or context.inventory or context.addresses)
-    paths = {(one.local, one.remote) for one in lines}
+    paths = {(complaint.local, complaint.remote) for complaint in lines}
     return log.figures.has_steps() or is_known_site or len(paths) > 2
 
 
 def _never_worked(broken: Finding, lines: list[Complaint], context: Context) -> Finding:
     """Blame no part for a path that no line shows at work: wrong settings look the same."""
-    peers = ", ".join(sorted({one.remote for one in lines if one.remote}))
+    peers = ", ".join(sorted({complaint.remote for complaint in lines if complaint.remote}))
     name = "rdma_path_never_worked"
-    if all(one.status == RETRIES_EXCEEDED for one in lines):
+    if all(complaint.status == RETRIES_EXCEEDED for complaint in lines):
         more = f" No acknowledgement came from {peers}." if peers else ""
     else:
-        status = next(one.status for one in lines if one.status != RETRIES_EXCEEDED)
+        status = next(
+            complaint.status for complaint in lines if complaint.status != RETRIES_EXCEEDED
+        )
         known = IB_STATUS[status or 0]
         more = f" {known.name}: {known.meaning}."
         if known.blame == "local":
@@ -619,7 +655,7 @@ def _refused_memory(lines: list[Complaint], context: Context) -> Finding:
         f"{status.name}: {status.meaning}. A GPU that failed on this node, its driver's "
         "peer-memory module or memory that was freed too early can be the cause; the kernel log "
         "shows which.",
-        evidence=[one.record.evidence() for one in lines],
+        evidence=[complaint.record.evidence() for complaint in lines],
         culprit="none",
         response="page",
         repair="investigate",
@@ -634,7 +670,7 @@ def _code_bug(lines: list[Complaint], context: Context) -> Finding:
         Subject(job=context.job_name, node=lines[0].local),
         f"{status.name}: {status.meaning}. That is no broken link. Mostly memory was "
         "registered wrongly; a process or GPU that fails at one end does it too.",
-        evidence=[one.record.evidence() for one in lines],
+        evidence=[complaint.record.evidence() for complaint in lines],
         next_steps=(
             "Read the log and the kernel log of the peer, and use one version of NCCL and the same "
             "settings on all nodes.",
@@ -649,14 +685,18 @@ def _by_counting(hard: list[Complaint], events: list[LogRecord], context: Contex
 
     The event of a port decides before all counting.
     """
-    evidence = [one.evidence() for one in events] + [one.record.evidence() for one in hard]
+    evidence = [event.evidence() for event in events] + [
+        complaint.record.evidence() for complaint in hard
+    ]
     ports = Counter(
-        (one.record.node or context.node, one.details.nic) for one in events if one.details.nic
+        (event.record.node or context.node, event.details.nic)
+        for event in events
+        if event.details.nic
     )
-    locals_ = Counter((one.local, one.nic) for one in hard)
-    remotes = Counter(one.remote for one in hard if one.remote)
+    locals_ = Counter((complaint.local, complaint.nic) for complaint in hard)
+    remotes = Counter(complaint.remote for complaint in hard if complaint.remote)
     accused = _most_reported(hard)
-    stalled = [one for one in hard if one.status == 13]
+    stalled = [complaint for complaint in hard if complaint.status == 13]
     if stalled and len(stalled) * 2 > len(hard) and remotes:
         return _stalled_peer(remotes.most_common(1)[0][0], evidence, context)
     if leaf := _common_leaf(hard, context):
@@ -673,12 +713,12 @@ def _by_counting(hard: list[Complaint], events: list[LogRecord], context: Contex
             place, "Its own port reported an error before the transport gave up.", evidence, context
         )
     if events:  # an NCCL before 2.19 does not name the device
-        nodes = Counter(one.record.node or context.node for one in events)
+        nodes = Counter(event.record.node or context.node for event in events)
         why = "A port of this node reported an error."
         return _nic(Subject(node=nodes.most_common(1)[0][0]), why, evidence, context)
-    lines = [one for one in hard if accused is not None and one.remote == accused]
-    if len({one.local for one in lines}) > len(
-        {one.remote for one in hard if one.local == accused}
+    lines = [complaint for complaint in hard if accused is not None and complaint.remote == accused]
+    if len({complaint.local for complaint in lines}) > len(
+        {complaint.remote for complaint in hard if complaint.local == accused}
     ):
         return _blamed_peer(str(accused), lines, evidence, context)
     (local, device), _ = locals_.most_common(1)[0]
@@ -724,11 +764,15 @@ def _blamed_peer(
 
     They lost all its devices (the node is lost), or one of them.
     """
-    nics = {one.remote_nic or one.remote_gid for one in lines if one.remote_nic or one.remote_gid}
-    named = {one.remote_nic for one in lines if one.remote_nic}
+    nics = {
+        complaint.remote_nic or complaint.remote_gid
+        for complaint in lines
+        if complaint.remote_nic or complaint.remote_gid
+    }
+    named = {complaint.remote_nic for complaint in lines if complaint.remote_nic}
     is_node = peer in context.nodes or not _is_address(peer)
     subject = Subject(node=peer if is_node else None, job=context.job_name)
-    who = len({one.local for one in lines})
+    who = len({complaint.local for complaint in lines})
     if len(nics) == 1 and len(named) == 1 and len(lines) >= 2:
         return finding(
             "nic.down",
@@ -762,11 +806,13 @@ def _common_leaf(hard: list[Complaint], context: Context) -> str | None:
 
     They are on several nodes, and the site has other leaves.
     """
-    if len({one.local for one in hard}) < 2:
+    if len({complaint.local for complaint in hard}) < 2:
         return None
-    leaves = {context.nics.get(one.local or "", {}).get(one.nic or "") for one in hard}
+    leaves = {
+        context.nics.get(complaint.local or "", {}).get(complaint.nic or "") for complaint in hard
+    }
     all_leaves = {leaf for nics in context.nics.values() for leaf in nics.values()}
-    remotes = {one.remote for one in hard}
+    remotes = {complaint.remote for complaint in hard}
     return (
         leaves.pop()
         if len(leaves) == 1 and None not in leaves and len(all_leaves) > 1 and len(remotes) > 1
@@ -776,7 +822,11 @@ def _common_leaf(hard: list[Complaint], context: Context) -> str | None:
 
 def _most_reported(lines: list[Complaint]) -> str | None:
     """Return the end that most complaints share; an unnamed complainer is its own machine."""
-    return most_reported((one.local or "(this machine)", one.remote) for one in lines if one.remote)
+    return most_reported(
+        (complaint.local or "(this machine)", complaint.remote)
+        for complaint in lines
+        if complaint.remote
+    )
 
 
 def _lost_peer(lines: list[Complaint], log: TrainingLog, context: Context) -> Finding | None:
@@ -785,22 +835,24 @@ def _lost_peer(lines: list[Complaint], log: TrainingLog, context: Context) -> Fi
     Survivors that give up look dead too, so the earliest line decides where the complaints do not.
     """
     kinds = ("peer_closed", "peer_reset", "gloo_closed", "peer_connect")
-    closed = [one for one in lines if one.record.kind in kinds and one.remote]
+    closed = [
+        complaint for complaint in lines if complaint.record.kind in kinds and complaint.remote
+    ]
     if not closed:
         return None
     # A rank that cannot connect closes its other connections, and their peers report that.
     if _was_never_open(closed[0]) and not log.figures.has_steps():
         subject = Subject(job=context.job_name, node=closed[0].local)
-        evidence = [one.record.evidence() for one in closed]
+        evidence = [complaint.record.evidence() for complaint in closed]
         return start_finding(closed[0].record, subject, evidence, context)
     first = closed[0]
-    remotes = {one.remote for one in closed}
+    remotes = {complaint.remote for complaint in closed}
     accused = None if first.record.kind == "gloo_closed" else _most_reported(closed)
     peer = accused if accused in remotes else first.remote
     assert peer is not None
     named = None if _is_address(peer) else peer
     # A closed connection shows only that a process ended there, as it does after its own error.
-    is_one_witness = len({one.local for one in closed}) == 1 and named is None
+    is_one_witness = len({complaint.local for complaint in closed}) == 1 and named is None
     is_of_process = len(closed) == 1 or is_one_witness or not _can_blame(closed, log, context)
     sure = (named is not None or len(remotes) == 1) and not (
         is_of_process and first.record.kind != "peer_connect"
@@ -810,7 +862,7 @@ def _lost_peer(lines: list[Complaint], log: TrainingLog, context: Context) -> Fi
         Subject(node=named, job=context.job_name),
         f"The connection to {peer} was lost first; what happened there is not in this log.",
         decisive=False,
-        evidence=[one.record.evidence() for one in closed],
+        evidence=[complaint.record.evidence() for complaint in closed],
         culprit="node" if sure else "none",
         layers=("communication",),
         repair="investigate",

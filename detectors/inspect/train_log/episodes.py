@@ -110,20 +110,20 @@ def _analyze_episode(
     context: Context,
     host: list[Finding],
 ) -> Finding | None:
-    causes = [one for one in trouble if tier(one) > 0]
+    causes = [event for event in trouble if tier(event) > 0]
     if planned := find_planned_stop(episode, causes, trouble, log, context):
-        unsaved = [one for one in causes if is_failed_save(one)]
+        unsaved = [event for event in causes if is_failed_save(event)]
         return cause_finding(first_cause(unsaved), episode, log, context) if unsaved else planned
     if not trouble:
         return None
     if set(episode.counts) == {"store_lost", "rendezvous_end"}:
         why = "No rank failed. The launcher that hosts the store ended before the others."
-        lines = [one.evidence() for one in episode.of("rendezvous_end")]
+        lines = [event.evidence() for event in episode.of("rendezvous_end")]
         return finding("job.planned_stop", context.job_subject, why, evidence=lines)
     if has_continued(episode):
         return _survived(episode, trouble, log, context)
     if host:
-        return with_victims(max(host, key=lambda one: one.severity), [episode], log, context)
+        return with_victims(max(host, key=lambda found: found.severity), [episode], log, context)
     found = _find_fatal_cause(episode, trouble, causes, log, context)
     return _by_setup(found, episode, log, context) or (
         found and _with_reason(found, episode, context)
@@ -141,9 +141,9 @@ def _by_setup(
 ) -> Finding | None:
     """Return what a message means before any step, unless the log shows a cause or a part."""
     entries = [
-        (one, entry)
-        for one in episode.records
-        if (entry := one.record.entry) is not None and entry.before_steps
+        (event, entry)
+        for event in episode.records
+        if (entry := event.record.entry) is not None and entry.before_steps
     ]
     if not entries or log.figures.has_steps():
         return None
@@ -152,11 +152,11 @@ def _by_setup(
         is_of_start = found.fault == "job.start_failed" and not _is_of_a_line(found, context)
         if not (is_open or is_of_start):
             return None
-    one, entry = min(entries, key=lambda each: each[1].is_general)
-    if found is not None and _is_own_failure(found) and is_before(_first(found, episode), one):
+    logged, entry = min(entries, key=lambda each: each[1].is_general)
+    if found is not None and _is_own_failure(found) and is_before(_first(found, episode), logged):
         return None  # the others wait in vain for a rank that has failed
     lines = [other.evidence() for other, same in entries if same is entry]
-    return entry_finding(one, entry, place(one, episode, log, context), lines)
+    return entry_finding(logged, entry, place(logged, episode, log, context), lines)
 
 
 def _is_own_failure(found: Finding) -> bool:
@@ -175,7 +175,8 @@ def _with_reason(found: Finding, episode: Episode, context: Context) -> Finding:
     reasons = _first_warnings(episode) + episode.of("reason")
     if not reasons:
         is_of_nccl = any(
-            not _PEER_FAILURE_PATTERN.search(one.record.text) for one in episode.of("nccl_error")
+            not _PEER_FAILURE_PATTERN.search(event.record.text)
+            for event in episode.of("nccl_error")
         )
         is_asked = has_entry or found.data.message in (_CUDA_ERROR, _HIP_ERROR)
         needs_log = is_of_nccl and found.fault == "job.rank_exit" and not is_asked
@@ -209,18 +210,18 @@ def _first_warnings(episode: Episode) -> list[LogRecord]:
     """Return NCCL's unknown warnings, except those after a known failure of their process."""
     failed = set()
     first = []
-    for one in episode.of("nccl_warn", "peer_connect", *_HARD_NETWORK):
-        process = (one.file, one.record.node, one.record.pid, one.record.rank)
-        if one.kind != "nccl_warn":
+    for event in episode.of("nccl_warn", "peer_connect", *_HARD_NETWORK):
+        process = (event.file, event.record.node, event.record.pid, event.record.rank)
+        if event.kind != "nccl_warn":
             failed.add(process)
         elif process not in failed:
-            first.append(one)
+            first.append(event)
     return first
 
 
 def _first(found: Finding, episode: Episode) -> LogRecord:
     """Return the record that a finding quotes first."""
-    quoted = (one for one in episode.records if one.evidence() in found.evidence[:1])
+    quoted = (event for event in episode.records if event.evidence() in found.evidence[:1])
     return next(quoted, episode.records[0])
 
 
@@ -233,26 +234,26 @@ def _by_cause(
     broken GPUs that are known to be in different machines.
     """
     firsts: dict[int, LogRecord] = {}
-    for one in episode.records:
-        if one.record.rank is not None and one.kind != "nccl_warn" and is_trouble(one):
-            firsts.setdefault(one.record.rank, one)
+    for event in episode.records:
+        if event.record.rank is not None and event.kind != "nccl_warn" and is_trouble(event):
+            firsts.setdefault(event.record.rank, event)
     groups: dict[tuple[str, str | None], list[LogRecord]] = defaultdict(list)
-    for one in firsts.values():
-        if kind := independent_error(one):
-            node = place(one, episode, log, context).node if kind == "ecc" else None
-            groups[kind, node].append(one)
+    for event in firsts.values():
+        if kind := independent_error(event):
+            node = place(event, episode, log, context).node if kind == "ecc" else None
+            groups[kind, node].append(event)
     causes = [first_cause(group) for group in groups.values()]
-    main = next((one for one in causes if one.evidence() in found.evidence[:1]), None)
+    main = next((event for event in causes if event.evidence() in found.evidence[:1]), None)
     if main is None or len(causes) == 1 or has_continued(episode):
         return [found]
     owner = {
-        one.record.rank: cause
+        event.record.rank: cause
         for cause, group in zip(causes, groups.values(), strict=True)
-        for one in group
+        for event in group
     }
     split = []
-    for cause in sorted(causes, key=lambda one: one is not main):
-        own = [one for one in episode.records if owner.get(one.record.rank, main) is cause]
+    for cause in sorted(causes, key=lambda event: event is not main):
+        own = [event for event in episode.records if owner.get(event.record.rank, main) is cause]
         split.append(cause_finding(cause, replace(episode, records=own), log, context))
     return split
 
@@ -267,7 +268,7 @@ def _survived(
     network = find_recovered_errors(episode, log, context)
     if network:
         return network[0]
-    causes = [one for one in trouble if tier(one) > 1]
+    causes = [event for event in trouble if tier(event) > 1]
     if not causes:
         return None
     cause = cause_finding(first_cause(causes), episode, log, context)
@@ -286,7 +287,7 @@ def _survived(
     if cause.is_vague or cause.fault == "gpu.missing":  # libraries try things, and log errors
         why = "A rank printed an error, and the job went on."
         return replace(cause, response="ignore", state="resolved", explanation=why)
-    is_noise = log.has_ended_well() or all(_WARNING.search(one.record.text) for one in causes)
+    is_noise = log.has_ended_well() or all(_WARNING.search(event.record.text) for event in causes)
     if (is_noise or episode.is_of_preparation()) and cause.culprit not in (
         *MACHINE_PARTS,
         "storage",
@@ -306,11 +307,11 @@ def _find_fatal_cause(
 
     First a cause that a rank names, then a collective that one rank missed, then the transport.
     """
-    waits = [one for one in trouble if one.kind in _WAITS]
-    sure = [one for one in causes if tier(one) == 2]
-    strong = [one for one in causes if tier(one) == 2 or is_crash(one)]
-    roots = [one for one in strong if is_root(one, waits, episode, log, context)]
-    network = [one for one in trouble if one.kind in _HARD_NETWORK]
+    waits = [event for event in trouble if event.kind in _WAITS]
+    sure = [event for event in causes if tier(event) == 2]
+    strong = [event for event in causes if tier(event) == 2 or is_crash(event)]
+    roots = [event for event in strong if is_root(event, waits, episode, log, context)]
+    network = [event for event in trouble if event.kind in _HARD_NETWORK]
     if roots:
         cause = first_cause(roots)
         if (
@@ -320,29 +321,31 @@ def _find_fatal_cause(
             or _is_blamed(cause, network[0], episode, log, context)
         ):
             return cause_finding(cause, episode, log, context)
-        later = [one for one in roots if _is_blamed(one, network[0], episode, log, context)]
+        later = [event for event in roots if _is_blamed(event, network[0], episode, log, context)]
         if later:
             return cause_finding(first_cause(later), episode, log, context)
     hang = find_hang(episode, log, context)
     transport = (
         find_network_fault(episode, log, context)
-        if any(one.kind in NETWORK_KINDS for one in trouble)
+        if any(event.kind in NETWORK_KINDS for event in trouble)
         else None
     )
     broken = transport is not None and transport.fault not in ("job.rank_exit", "node.lost")
     if hang is not None and not (broken and hang.fault == "job.hang" and hang.subject.rank is None):
         return hang
     # The launcher names the process to which the others lost their connection.
-    signalled = [one for one in causes if exit_code(one) in (-9, 137) or is_crash(one)]
+    signalled = [event for event in causes if exit_code(event) in (-9, 137) or is_crash(event)]
     if transport is not None and transport.fault == "job.rank_exit" and signalled and not sure:
         return cause_finding(first_cause(signalled), episode, log, context)
     if transport is not None and (broken or not sure):
         return transport
     # A launcher's report of exit code 1 says less than the error before it.
-    is_plain_exit = not sure and all(exit_code(one) == 1 for one in causes)
+    is_plain_exit = not sure and all(exit_code(event) == 1 for event in causes)
     if is_plain_exit and (setup := _failed_setup(episode, log, context)):
         return setup
-    of_cuda = [one.evidence() for one in episode.of("nccl_error") if one.details.code in _OF_CUDA]
+    of_cuda = [
+        event.evidence() for event in episode.of("nccl_error") if event.details.code in _OF_CUDA
+    ]
     if is_plain_exit and of_cuda and transport is None:
         return outcome_finding(_runtime_error(episode), context.job_subject, of_cuda, context)
     if sure or causes:
@@ -355,19 +358,19 @@ def _find_fatal_cause(
 def _runtime_error(episode: Episode) -> str:
     """Return the outcome for an `unhandled cuda error`; RCCL uses these words for HIP, too."""
     said = episode.of("nccl_error", "nccl_warn")
-    return _HIP_ERROR if any(_OF_AMD.search(one.record.text) for one in said) else _CUDA_ERROR
+    return _HIP_ERROR if any(_OF_AMD.search(event.record.text) for event in said) else _CUDA_ERROR
 
 
-def _is_unordered(one: LogRecord, other: LogRecord) -> bool:
+def _is_unordered(event: LogRecord, other: LogRecord) -> bool:
     """Return whether nothing shows which of two records came first."""
-    return one.file != other.file and None in (one.stamp, other.stamp)
+    return event.file != other.file and None in (event.stamp, other.stamp)
 
 
 def _failed_setup(episode: Episode, log: TrainingLog, context: Context) -> Finding | None:
     """Find a job without any step whose transport could not be set up, or was used wrongly."""
-    for one in episode.of("nccl_error"):
-        if str(one.details.code).startswith("Invalid"):
-            lines = [one.evidence()]
+    for event in episode.of("nccl_error"):
+        if str(event.details.code).startswith("Invalid"):
+            lines = [event.evidence()]
             return outcome_finding("nccl_refused_call", context.job_subject, lines, context)
     failed = episode.of(
         "ib_call", "peer_connect", "store_unreachable", "store_timeout", "init_store_error"
@@ -375,11 +378,15 @@ def _failed_setup(episode: Episode, log: TrainingLog, context: Context) -> Findi
     if episode.of("starting_frame", "connecting_frame"):
         failed += episode.of("nccl_error", "exception", "store_lost")
     elif not episode.of("teardown"):
-        failed += [one for one in episode.of("nccl_error") if one.details.code in _SYSTEM_ERROR]
-        failed += [one for one in episode.of("nccl_error") if _is_internal_of_setup(one, episode)]
+        failed += [
+            event for event in episode.of("nccl_error") if event.details.code in _SYSTEM_ERROR
+        ]
+        failed += [
+            event for event in episode.of("nccl_error") if _is_internal_of_setup(event, episode)
+        ]
     if not failed or log.figures.has_steps():
         return None
-    evidence = [one.evidence() for one in failed[:8]]
+    evidence = [event.evidence() for event in failed[:8]]
     of_nccl = episode.of("nccl_error")
     if failed[0].kind == "nccl_error" or (of_nccl and failed[0].kind == "exception"):
         said = f" Its own words: {own_words(of_nccl[0])}."
@@ -389,10 +396,10 @@ def _failed_setup(episode: Episode, log: TrainingLog, context: Context) -> Findi
     return start_finding(failed[0], context.job_subject, evidence, context)
 
 
-def _is_internal_of_setup(one: LogRecord, episode: Episode) -> bool:
+def _is_internal_of_setup(event: LogRecord, episode: Episode) -> bool:
     """Return whether NCCL has met an internal error, and gives no reason such as a lost peer."""
-    is_of_test = "NCCL failure " in one.record.text
-    return one.details.code == "internal" and (is_of_test or not episode.of("nccl_warn"))
+    is_of_test = "NCCL failure " in event.record.text
+    return event.details.code == "internal" and (is_of_test or not episode.of("nccl_warn"))
 
 
 def _is_blamed(
@@ -409,16 +416,16 @@ def _is_blamed(
         and cause.stamp - first.stamp > LATE_SECONDS
     ):
         return False
-    named = [one for one in complaints(episode, log, context) if one.remote]
-    return bool(named) and sum(one.remote == where for one in named) * 2 > len(named)
+    named = [complaint for complaint in complaints(episode, log, context) if complaint.remote]
+    return bool(named) and sum(complaint.remote == where for complaint in named) * 2 > len(named)
 
 
 def _stall(episode: Episode, log: TrainingLog, context: Context) -> Finding | None:
     """Find data loaders that keep the job waiting, if there is no other fault."""
     stalls = episode.of("loader_stall")
-    if not stalls or max(one.details.seconds or 0.0 for one in stalls) < STALL_SECONDS:
+    if not stalls or max(event.details.seconds or 0.0 for event in stalls) < STALL_SECONDS:
         return None
-    ranks = sorted({one.record.rank for one in stalls if one.record.rank is not None})
+    ranks = sorted({event.record.rank for event in stalls if event.record.rank is not None})
     subject = context.rank_subject(ranks[0] if len(ranks) == 1 else None)
     nodes = {context.ranks[rank][0] for rank in ranks if rank in context.ranks}
     several = len(ranks) > 1 and len(nodes) != 1
@@ -427,7 +434,7 @@ def _stall(episode: Episode, log: TrainingLog, context: Context) -> Finding | No
         subject,
         "Data do not arrive"
         + (" on several nodes: what they share is the storage." if several else " at this rank."),
-        evidence=[one.evidence() for one in stalls],
+        evidence=[event.evidence() for event in stalls],
         culprit="storage" if several else "data",
         repair="fix_storage" if several else "fix_data",
     )
@@ -438,9 +445,9 @@ def _teardown_only(
 ) -> Finding | None:
     """Analyze a log that has only consequences."""
     fatal = [
-        one
-        for one in trouble
-        if one.kind
+        event
+        for event in trouble
+        if event.kind
         in (
             "teardown",
             "nccl_error",
@@ -452,18 +459,18 @@ def _teardown_only(
             "abort",
         )
     ]
-    aborts = [one for one in trouble if one.kind in EXITS and exit_code(one) in (-6, 134)]
-    if all(one.details.type == "ChildFailedError" for one in fatal):
+    aborts = [event for event in trouble if event.kind in EXITS and exit_code(event) in (-6, 134)]
+    if all(event.details.type == "ChildFailedError" for event in fatal):
         fatal = aborts + fatal
-    fatal = fatal or [one for one in trouble if one.kind == "ib_completion"]
+    fatal = fatal or [event for event in trouble if event.kind == "ib_completion"]
     if not fatal:
         return None
     first = fatal[0]
-    evidence = [one.evidence() for one in fatal[:8]]
+    evidence = [event.evidence() for event in fatal[:8]]
     # A launcher that cannot close its rendezvous has lost the store before its own exception.
     is_of_store = any(
-        one.order < first.order and "ConnectionError" in one.record.text
-        for one in episode.of("rendezvous_end")
+        event.order < first.order and "ConnectionError" in event.record.text
+        for event in episode.of("rendezvous_end")
     )
     if is_of_store or first.kind in ("store_lost", "store_unreachable", "init_store_error"):
         return outcome_finding("store_lost", context.rank_subject(0), evidence, context)

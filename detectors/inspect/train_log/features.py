@@ -18,15 +18,15 @@ _PASSING: Final = re.compile(r"/torch/(?:_ops|_tensor|nn/modules/module|utils/_\
 
 def advice_on_feature(frames: Sequence[TracebackFrame]) -> tuple[str, ...]:
     """Return a step for the feature in which a library raised; `frames`: the innermost first."""
-    inside = list(takewhile(lambda one: not one.is_own, frames))
+    inside = list(takewhile(lambda frame: not frame.is_own, frames))
     if package := _being_imported(frames[: len(inside) + 1]):
         return (
             f"It was raised while {package} was imported: install a version of it that fits this "
             "Python and the packages that it uses.",
         )
-    raising = [one for one in frames if not _PASSING.search(one.path)][:1]
+    raising = [frame for frame in frames if not _PASSING.search(frame.path)][:1]
     # Trainers such as Megatron-LM run from their source, where they look like the program's own.
-    loading = [one for one in frames if one.function == "load_checkpoint"]
+    loading = [frame for frame in frames if frame.function == "load_checkpoint"]
     known = libraries()
     feature = _first_among(known.phases, inside + loading) or _first_among(
         known.components, raising
@@ -46,5 +46,8 @@ def _being_imported(frames: Sequence[TracebackFrame]) -> str:
 def _first_among(
     features: Sequence[TrainingFeature], frames: Sequence[TracebackFrame]
 ) -> TrainingFeature | None:
-    places = [f"{one.path}:{one.function}" for one in frames]
-    return next((one for place in places for one in features if re.search(one.frame, place)), None)
+    places = [f"{frame.path}:{frame.function}" for frame in frames]
+    return next(
+        (feature for place in places for feature in features if re.search(feature.frame, place)),
+        None,
+    )

@@ -156,17 +156,19 @@ class Figures:
 
     def trouble_began(self) -> None:
         """Split the step times: what was measured so far is the time before the trouble."""
-        for one in self._files.values():
-            one.trouble_began()
+        for lines in self._files.values():
+            lines.trouble_began()
 
     def slowdown(self) -> float | None:
         """Return how many times longer steps last since the trouble began; None: not known."""
-        ratios = [ratio for one in self._files.values() if (ratio := one.slowdown()) is not None]
+        ratios = [
+            ratio for lines in self._files.values() if (ratio := lines.slowdown()) is not None
+        ]
         return max(ratios, default=None)
 
     def has_steps(self) -> bool:
         """Return whether any step was printed."""
-        return any(one.last_line for one in self._files.values())
+        return any(lines.last_line for lines in self._files.values())
 
     def last_line(self, file: str | None) -> int:
         """Return the number of a file's last step line; 0 if it has none."""
@@ -174,40 +176,42 @@ class Figures:
 
     def has_printed_all_steps(self) -> bool:
         """Return whether the next step line of a file would be beyond the run's last step."""
-        return any(one.has_printed_all_steps for one in self._files.values())
+        return any(lines.has_printed_all_steps for lines in self._files.values())
 
     def has_made_last_step(self) -> bool:
         """Return whether the newest step line of a file is that of the run's last step."""
-        return any(one.has_made_last_step for one in self._files.values())
+        return any(lines.has_made_last_step for lines in self._files.values())
 
     def has_steps_left(self) -> bool:
         """Return whether the newest step line of a file names a later step as the run's last."""
-        return any(one.has_steps_left for one in self._files.values())
+        return any(lines.has_steps_left for lines in self._files.values())
 
     def last_progress(self) -> tuple[float, float] | None:
         """Return the stamp of the last step line, and the usual time between two.
 
         None: they are not known.
         """
-        stamps = sorted(stamp for one in self._files.values() for stamp in one.stamps)
+        stamps = sorted(stamp for lines in self._files.values() for stamp in lines.stamps)
         gaps = sorted(b - a for a, b in pairwise(stamps) if b > a)
         return (stamps[-1], gaps[len(gaps) // 2]) if len(stamps) >= 3 and gaps else None
 
     def healthy_after(self, line: int) -> bool:
         """Return whether a step line follows `line`, and the figures are good."""
-        return any(one.last_line > line and not one.is_bad() for one in self._files.values())
+        return any(lines.last_line > line and not lines.is_bad() for lines in self._files.values())
 
     def findings(self, end: End) -> list[Finding]:
         """Return at most one finding: the fault that explains the others."""
         files = self._files.values()
-        bad = set().union(*(one.bad_ranks for one in files))
-        printers = set().union(*(one.printers for one in files))
+        bad = set().union(*(lines.bad_ranks for lines in files))
+        printers = set().union(*(lines.printers for lines in files))
         odd = bad.pop() if len(bad) == 1 and len(printers) > 1 else None
-        found = [one for lines in files for one in lines.findings(odd, end)]
-        found.sort(key=lambda one: ORDER.index(one.fault) if one.fault in ORDER else len(ORDER))
-        loud = [one for one in found if one.severity >= RESPONSES.index("page")]
-        shown = [one for one in found if one.severity] or found
-        return (loud or [one for one in shown if one.state == "open"] or shown)[:1]
+        found = [found for lines in files for found in lines.findings(odd, end)]
+        found.sort(
+            key=lambda found: ORDER.index(found.fault) if found.fault in ORDER else len(ORDER)
+        )
+        loud = [candidate for candidate in found if candidate.severity >= RESPONSES.index("page")]
+        shown = [candidate for candidate in found if candidate.severity] or found
+        return (loud or [found for found in shown if found.state == "open"] or shown)[:1]
 
 
 class StepLines:
@@ -292,7 +296,7 @@ class StepLines:
         steps = [record.step for record, _, _ in self._newest if record.step]
         if not steps or (last := steps[-1].number) is None or not steps[-1].figures.total:
             return False
-        before = [one.number for one in steps if one.number is not None and one.number < last]
+        before = [step.number for step in steps if step.number is not None and step.number < last]
         if not before or 2 * last - before[-1] < steps[-1].figures.total:
             return False
         text = self._newest[-1][0].text
@@ -391,7 +395,11 @@ class StepLines:
             attempt=last.step.figures.attempt,
         ):
             return False
-        usual = [one.text for one in others if one.step and one.step.figures.loss is not UNSET]
+        usual = [
+            record.text
+            for record in others
+            if record.step and record.step.figures.loss is not UNSET
+        ]
         return bool(usual) and any(word not in usual[-1].lower() for word in _words(last.text))
 
     def _has_rate_faded(self, record: Record) -> bool:
@@ -513,10 +521,10 @@ class StepLines:
         self._is_new_stage = False
         level = self._level()
         has_diverged = any(
-            one.fault == "job.loss_spike"
-            and one.verdict is Verdict.FAULTY
-            and one.response == "page"
-            for one in self._votes.values()
+            vote.fault == "job.loss_spike"
+            and vote.verdict is Verdict.FAULTY
+            and vote.response == "page"
+            for vote in self._votes.values()
         )
         self._stage = None if level is None or has_diverged else StageStart(level)
 
@@ -558,8 +566,8 @@ class StepLines:
     def is_bad(self) -> bool:
         """Return whether the loss is suspected to be not finite now."""
         return any(
-            one.fault == "job.loss_nan" and one.verdict is Verdict.FAULTY
-            for one in self._votes.values()
+            vote.fault == "job.loss_nan" and vote.verdict is Verdict.FAULTY
+            for vote in self._votes.values()
         )
 
     def findings(self, odd_rank: int | None, end: End) -> list[Finding]:
@@ -569,7 +577,7 @@ class StepLines:
             odd_rank: the only rank whose loss was not finite, while others' were.
         """
         newest = (self._by_result(vote, odd_rank, end) for vote in self._votes.values())
-        return self._earlier + [in_hindsight(one, end) for one in newest]
+        return self._earlier + [in_hindsight(found, end) for found in newest]
 
     def _by_result(self, vote: Vote, odd_rank: int | None, end: End) -> Finding:
         """Return the finding of a vote, as the rest of its run lets it appear."""
@@ -611,14 +619,16 @@ class StepLines:
         rank = vote.subject.rank
         if rank is None and vote.fault == "job.loss_nan":
             rank = odd_rank
-        lines = [self._evidence[one.t] for one in vote.evidence if one.t in self._evidence]
-        lines += [_line(*one) for one in list(self._newest)[-_QUOTED_LINES:]]
+        lines = [
+            self._evidence[evidence.t] for evidence in vote.evidence if evidence.t in self._evidence
+        ]
+        lines += [_line(*step_line) for step_line in list(self._newest)[-_QUOTED_LINES:]]
         return finding(
             vote.fault,
             self._context.rank_subject(rank),
             _sentence(vote.evidence[0].text if healed and vote.evidence else vote.reason)
             + (f" It healed: {vote.reason.replace(_NO_JOB, 'the job')}." if healed else ""),
-            evidence=list({(one.file, one.line): one for one in lines}.values()),
+            evidence=list({(line.file, line.line): line for line in lines}.values()),
             culprit=cast(Culprit, vote.culprit),
             response="watch" if healed else cast(Response, vote.response),
             repair="fix_data" if vote.culprit == "data" else None,
@@ -637,7 +647,9 @@ def _next_steps(vote: Vote) -> tuple[str, ...]:
     """Return what to do about a file's finding; a site's own commands know nothing of it."""
     if steps := _STEPS.get(vote.reason_code or "") or _STEPS.get(vote.fault):
         return steps
-    return tuple(one for one in FAULTS[vote.fault].first_commands if one != "outrider incidents")
+    return tuple(
+        command for command in FAULTS[vote.fault].first_commands if command != "outrider incidents"
+    )
 
 
 def _is_bad(loss: Figure) -> bool:

@@ -27,7 +27,7 @@ def where_raised(frames: Sequence[TracebackFrame]) -> str:
     if not frames:
         return ""
     last = frames[0]
-    own = next((one for one in frames if one.is_own), last)
+    own = next((frame for frame in frames if frame.is_own), last)
     called = "" if own is last else f", called from {own.place}"
     said = f" It was raised in {last.place}{called}."
     if last.code and not last.code.startswith("raise "):  # that only repeats the message
@@ -57,7 +57,9 @@ def advice_on_packages(frames: Sequence[TracebackFrame]) -> tuple[str, ...]:
     if not frames or not (package := frames[0].package):
         return ()
     # PyTorch stands between any two modules of a model.
-    callers = (one for one in frames if one.is_own or one.package not in (package, "", "torch"))
+    callers = (
+        frame for frame in frames if frame.is_own or frame.package not in (package, "", "torch")
+    )
     caller = next(callers, None)
     if caller is not None and not caller.is_own:
         return (

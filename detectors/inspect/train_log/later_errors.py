@@ -19,19 +19,19 @@ def later_error(chain: Sequence[LogRecord], episode: Episode) -> LogRecord | Non
     first = chain[0]
     if first.kind != "exception" or not all(map(_is_of_program, chain)):
         return None
-    seen = {one.cause.name for one in chain if one.cause}
+    seen = {event.cause.name for event in chain if event.cause}
     later = [
-        one
-        for one in episode.records
-        if one.kind in _RAISED
-        and one.file == first.file
-        and one.line > chain[-1].line
-        and first.record.rank in (None, one.record.rank)
-        and one.cause is not None
-        and one.cause.name not in seen
-        and not (one.cause.is_wrapper or one.cause.fault == "job.rank_exit")
+        event
+        for event in episode.records
+        if event.kind in _RAISED
+        and event.file == first.file
+        and event.line > chain[-1].line
+        and first.record.rank in (None, event.record.rank)
+        and event.cause is not None
+        and event.cause.name not in seen
+        and not (event.cause.is_wrapper or event.cause.fault == "job.rank_exit")
     ]
-    return max(later, key=lambda one: (one.is_of_a_part, one.line), default=None)
+    return max(later, key=lambda event: (event.is_of_a_part, event.line), default=None)
 
 
 def uncaught_error(first: LogRecord, episode: Episode, log: TrainingLog) -> LogRecord | None:
@@ -44,12 +44,18 @@ def uncaught_error(first: LogRecord, episode: Episode, log: TrainingLog) -> LogR
         return broken
     if first.kind != "exception" or first.record.rank is not None or not _is_of_program(first):
         return None
-    below = (one for one in episode.records if one.file == first.file and one.line > first.line)
-    tagged = (one for one in below if one.kind in _RAISED and one.record.text.startswith("[rank"))
+    below = (
+        event for event in episode.records if event.file == first.file and event.line > first.line
+    )
+    tagged = (
+        event for event in below if event.kind in _RAISED and event.record.text.startswith("[rank")
+    )
     last = next(tagged, None)
     if last is None or last.cause is None or last.cause == first.cause or last.cause.is_general:
         return None
-    lines = (line for one in log.sources if one.file == first.file for line in one.last_lines())
+    lines = (
+        line for source in log.sources if source.file == first.file for line in source.last_lines()
+    )
     has_worked = any(first.line < at < last.line and _FULL_BAR.search(text) for at, text in lines)
     return last if has_worked else None
 
@@ -61,14 +67,16 @@ def _of_a_device(first: LogRecord, episode: Episode) -> LogRecord | None:
     """
     if first.kind != "exception" or first.cause is None or first.cause.is_general:
         return None
-    for one in episode.records:
-        if one.cause is None or one.order <= first.order:
+    for event in episode.records:
+        if event.cause is None or event.order <= first.order:
             continue
-        if not one.cause.outweighs(first.cause, one.record.text):
+        if not event.cause.outweighs(first.cause, event.record.text):
             continue
-        is_own = (one.file, one.record.rank) == (first.file, first.record.rank)
-        if one.cause.fault.startswith("storage.") or (is_own and _is_chained(first, one, episode)):
-            return one
+        is_own = (event.file, event.record.rank) == (first.file, first.record.rank)
+        if event.cause.fault.startswith("storage.") or (
+            is_own and _is_chained(first, event, episode)
+        ):
+            return event
     return None
 
 
@@ -76,9 +84,9 @@ def _is_chained(first: LogRecord, later: LogRecord, episode: Episode) -> bool:
     """Return whether an exception was raised while an earlier one was handled."""
     is_near = later.line - first.line <= _CHAIN_LINES_MAX
     return is_near and any(
-        first.line < one.line < later.line for one in episode.of("chained_frame")
+        first.line < event.line < later.line for event in episode.of("chained_frame")
     )
 
 
-def _is_of_program(one: LogRecord) -> bool:
-    return one.cause is not None and one.cause.fault == "job.app_error"
+def _is_of_program(event: LogRecord) -> bool:
+    return event.cause is not None and event.cause.fault == "job.app_error"

@@ -41,7 +41,9 @@ _AFTER_THE_END: Final = " The training had ended before that: check that its out
 def with_fatal_signal(found: list[Finding], log: TrainingLog, context: Context) -> list[Finding]:
     """Add the signal with which a log ends, unless the job was told to stop or reached its goal."""
     last = log.episodes[-1] if log.episodes else None
-    is_ordered = last and not last.recovered and any(one.kind != "done" for one in last.of(*PLANS))
+    is_ordered = (
+        last and not last.recovered and any(event.kind != "done" for event in last.of(*PLANS))
+    )
     # Lines that could not be read say more than the signal that follows them.
     if is_ordered or log.success is not None or log.sources[0].unread.job.count:
         return found
@@ -54,7 +56,7 @@ def with_fatal_signal(found: list[Finding], log: TrainingLog, context: Context) 
         subject = context.rank_subject(origin(line.text).rank)
         ended = outcome_finding(name, subject, [line], context, more)
         ended = hangup_finding(line, context) if signal == Signals.SIGHUP else work_back(ended, log)
-        return [ended, *(one for one in found if one.fault != "job.planned_stop")]
+        return [ended, *(candidate for candidate in found if candidate.fault != "job.planned_stop")]
     return found
 
 
@@ -87,7 +89,7 @@ def find_silent_exit(log: TrainingLog, context: Context) -> list[Finding]:
         )
     else:
         return []
-    if any(unknown_of_job(one, log.messages) for one in log.sources):
+    if any(unknown_of_job(source, log.messages) for source in log.sources):
         return []  # those lines are quoted, and say more
     return [
         finding(
@@ -118,9 +120,15 @@ def _leak_after_steps(log: TrainingLog) -> EvidenceLine | None:
     Runs that end well print it too, so the log must show that their end is missing.
     """
     source = log.sources[0]
-    last = list(islice((one for one in source.last_lines() if one[1].strip()), _LINES_AFTER_MAX))
-    leak = next((one for one in last if _LEAKED.search(one[1][-LINE_CHARS_MAX:])), None)
-    if leak is None or len(log.sources) > 1 or not all(one.recovered for one in log.episodes):
+    last = list(islice((line for line in source.last_lines() if line[1].strip()), _LINES_AFTER_MAX))
+    leak = next(
+        (numbered for numbered in last if _LEAKED.search(numbered[1][-LINE_CHARS_MAX:])), None
+    )
+    if (
+        leak is None
+        or len(log.sources) > 1
+        or not all(episode.recovered for episode in log.episodes)
+    ):
         return None
     number, text = leak
     step = log.last_progress_in(source)
@@ -143,8 +151,8 @@ def failed_nccl_call(traceback: LogRecord, log: TrainingLog) -> EvidenceLine | N
     Some warnings are harmless in one release of NCCL, and end the job in another.
     """
     first = None
-    for source in (one for one in log.sources if one.file == traceback.file):
-        above = (one for one in source.last_lines() if one[0] < traceback.line)
+    for source in (source for source in log.sources if source.file == traceback.file):
+        above = (line for line in source.last_lines() if line[0] < traceback.line)
         below = ""
         for number, text in islice(above, _LINES_ABOVE_MAX):
             if "NCCL WARN " in text and _ERROR_RETURNS.search(below):

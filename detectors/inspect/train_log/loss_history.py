@@ -54,7 +54,9 @@ def _judge(
     for point in points:
         figures.step(_record(point), point.line, source.file)
     prefix = f"Run {name}: " if name else ""
-    return [replace(one, explanation=prefix + one.explanation) for one in figures.findings(end)]
+    return [
+        replace(found, explanation=prefix + found.explanation) for found in figures.findings(end)
+    ]
 
 
 def _record(point: Point) -> Record:

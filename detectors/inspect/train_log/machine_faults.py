@@ -52,7 +52,7 @@ def kernel_findings(log: TrainingLog, context: Context) -> list[Finding]:
         source.note = log.sources[0].note
         analyze = analyzer_of("kmsg")
         site = replace(context, node=node or context.node)
-        found += [source.moved(one) for one in analyze([source], site)]  # type: ignore[list-item]
+        found += [source.moved(found) for found in analyze([source], site)]  # type: ignore[list-item]
         unread = source.unread.machine
         all_unread = log.sources[0].unread.machine
         for line_unread in unread.first:
@@ -64,12 +64,12 @@ def kernel_findings(log: TrainingLog, context: Context) -> list[Finding]:
         first = log.sources[0]
         why = "reads as the kernel's, but does not say who wrote it"
         first.note(f"{first.name}: line {copied[0]} {why}")
-    return [one for one in found if one.severity >= 1]
+    return [candidate for candidate in found if candidate.severity >= 1]
 
 
-def is_tool_report(one: Finding) -> bool:
+def is_tool_report(found: Finding) -> bool:
     """Return whether a finding rests on a tool's description of the machine alone."""
-    records = [parse_line(line.text) for line in one.evidence]
+    records = [parse_line(line.text) for line in found.evidence]
     return bool(records) and all(record and record.kind == "diagnosis" for record in records)
 
 
@@ -83,13 +83,13 @@ def with_victims(
     if not episodes:
         return broken
     subject = context.job_subject | broken.subject
-    trouble = [one for episode in episodes for one in episode.records if is_trouble(one)]
+    trouble = [event for episode in episodes for event in episode.records if is_trouble(event)]
     if subject.rank is None:
         subject = context.rank_subject(_rank_hit(broken, episodes, log, context)) | subject
     return replace(
         broken,
         subject=subject,
-        evidence=broken.evidence + tuple(one.evidence() for one in trouble[:6]),
+        evidence=broken.evidence + tuple(event.evidence() for event in trouble[:6]),
         layers=tuple(dict.fromkeys((*broken.layers, "application"))),
         explanation=f"{broken.explanation.rstrip('.')}. What the ranks print follows from it.",
     )
@@ -106,14 +106,14 @@ def _rank_hit(
     pids = {int(pid) for line in broken.evidence for pid in _PID.findall(line.text)}
     for episode in episodes:
         exits = episode.of("elastic_exit")
-        hit = [one for one in exits if one.record.pid in pids]
-        crashed = [one for one in exits if is_crash(one)]
+        hit = [event for event in exits if event.record.pid in pids]
+        crashed = [event for event in exits if is_crash(event)]
         if not hit and broken.fault == "job.app_error" and len(crashed) == 1:
             hit = crashed  # the kernel names the thread that crashed, the launcher its process
-        for one in hit:
-            rank = place(one, episode, log, context).rank
-            if rank is None and one.record.local_rank is not None:
-                rank = context.rank_at(node, one.record.local_rank)
+        for logged in hit:
+            rank = place(logged, episode, log, context).rank
+            if rank is None and logged.record.local_rank is not None:
+                rank = context.rank_at(node, logged.record.local_rank)
             if rank is not None:
                 return rank
         hang = find_hang(episode, log, context)
@@ -122,8 +122,8 @@ def _rank_hit(
     return None
 
 
-def is_refuted(one: Finding, log: TrainingLog) -> bool:
+def is_refuted(found: Finding, log: TrainingLog) -> bool:
     """Return whether a tool found no usable driver before a run that then ended well."""
-    if one.fault not in _OF_TOOLS or not log.has_ended_well():
+    if found.fault not in _OF_TOOLS or not log.has_ended_well():
         return False
-    return all(log.trains_after(line) and "NVRM" not in line.text for line in one.evidence)
+    return all(log.trains_after(line) and "NVRM" not in line.text for line in found.evidence)

@@ -56,7 +56,7 @@ class Machines:
     def notes(self, *, is_node_known: bool) -> list[str]:
         """Return what was assumed about lines with different labels."""
         notes = self._of_kernel.notes(is_node_known=is_node_known)
-        labels = {one: None for one in self._of_ranks.seen if one not in self._files}
+        labels = {label: None for label in self._of_ranks.seen if label not in self._files}
         if len(labels) > 1 and not (notes or is_node_known):
             notes.append(
                 f"errors below {listed(labels)} name no machine, and are taken for one job's: "

@@ -28,10 +28,10 @@ _PASSING: Final = re.compile(r"__getattr__|getattr|import_module|.*(?:wrap|decor
 
 def advice_on_names(message: str, frames: Sequence[TracebackFrame]) -> tuple[str, ...]:
     """Return which package lacks a name and which code wants it; nothing for other errors."""
-    callers = (one for one in frames if one.is_own or one.package)
-    caller = next((one for one in callers if not _PASSING.fullmatch(one.function)), None)
+    callers = (frame for frame in frames if frame.is_own or frame.package)
+    caller = next((frame for frame in callers if not _PASSING.fullmatch(frame.function)), None)
     user = _user(caller)
-    if found := next(filter(None, (one.search(message) for one in _NOT_IN_MODULE)), None):
+    if found := next(filter(None, (pattern.search(message) for pattern in _NOT_IN_MODULE)), None):
         return (_not_in_module(found, user),)
     if found := _NO_PACKAGE.search(message):
         package = libraries().distributions.get(

@@ -61,16 +61,18 @@ def _is_of_another_job(record: LogRecord, context: Context) -> bool:
 def _plans(episode: Episode, context: Context) -> list[LogRecord]:
     """Return the orders to stop, unless Slurm gives the failure of a node as its reason."""
     plans = [
-        one
-        for one in episode.records
-        if one.kind in PLANS
-        and one.details.kind not in ("node_failure", "oom")
-        and not _is_of_another_job(one, context)
+        event
+        for event in episode.records
+        if event.kind in PLANS
+        and event.details.kind not in ("node_failure", "oom")
+        and not _is_of_another_job(event, context)
     ]
     plans += [
-        one for one in episode.records if one.kind == "exception" and one.details.kind == "user"
+        event
+        for event in episode.records
+        if event.kind == "exception" and event.details.kind == "user"
     ]
-    return sorted(plans, key=lambda one: one.order)
+    return sorted(plans, key=lambda event: event.order)
 
 
 def find_planned_stop(
@@ -86,32 +88,32 @@ def find_planned_stop(
         causes: records that name a cause by themselves. trouble: all signs of failure, consequences
             too.
     """
-    if any(one.cause and one.cause.is_never_a_consequence for one in causes):
+    if any(event.cause and event.cause.is_never_a_consequence for event in causes):
         return None
     if episode.records and (end := episode.records[0]).kind == "finished":
         return _after_the_end(end, causes, trouble, log, context)
     plans = _plans(episode, context)
-    has_failed = any(tier(one) == 2 or exit_code(one) not in (None, 1) for one in causes)
+    has_failed = any(tier(event) == 2 or exit_code(event) not in (None, 1) for event in causes)
     if has_failed or episode.of("watchdog_timeout"):
         # The end of training explains lost peers, but not a failure of the last save.
-        plans = [one for one in plans if one.kind != "done"]
-    if not plans or any(_is_later_start(one, plans[-1]) for one in causes):
+        plans = [event for event in plans if event.kind != "done"]
+    if not plans or any(_is_later_start(event, plans[-1]) for event in causes):
         return None
     plan = plans[0]
-    strong = [one for one in plans if _is_strong(one)]
-    if any(is_before(one, plan, 0.0 if one in causes else SLACK_SECONDS) for one in trouble):
+    strong = [event for event in plans if _is_strong(event)]
+    if any(is_before(event, plan, 0.0 if event in causes else SLACK_SECONDS) for event in trouble):
         return None
-    if any(one.kind in HARD and not (strong and is_before(strong[0], one)) for one in causes):
+    if any(event.kind in HARD and not (strong and is_before(strong[0], event)) for event in causes):
         return None
-    if not strong and _step_cancel(plan) and any(_is_own_end(one, plans) for one in causes):
+    if not strong and _step_cancel(plan) and any(_is_own_end(event, plans) for event in causes):
         return None
     if _follows_complaint(plan, log):
         return None
-    unasked = next((one for one in plans if one.details.kind in _UNASKED), None)
+    unasked = next((event for event in plans if event.details.kind in _UNASKED), None)
     if unasked and not (strong and is_before(strong[0], unasked)):
-        if any(exit_code(one) not in (-9, 137) for one in causes):
+        if any(exit_code(event) not in (-9, 137) for event in causes):
             return None
-        lines = [one.evidence() for one in (unasked, *trouble[:3])]
+        lines = [event.evidence() for event in (unasked, *trouble[:3])]
         name = _UNASKED[unasked.details.kind or ""]
         return outcome_finding(name, context.job_subject, lines, context)
     if silent := _silent_before(plan, log, context):
@@ -122,10 +124,14 @@ def find_planned_stop(
         return finding(
             "job.dataloader_stall", context.job_subject, why, evidence=lines, response="watch"
         )
-    notices = [one for one in plans if one.kind == "reclaim" or _SPOT.search(one.record.text)]
-    if notices and not any(one.kind == "saved" and one.order > plan.order for one in log.progress):
+    notices = [
+        event for event in plans if event.kind == "reclaim" or _SPOT.search(event.record.text)
+    ]
+    if notices and not any(
+        event.kind == "saved" and event.order > plan.order for event in log.progress
+    ):
         why = "The provider takes the machine back, and no checkpoint follows its notice."
-        lines = [one.evidence() for one in notices]
+        lines = [event.evidence() for event in notices]
         return finding(
             "node.reclaim",
             context.job_subject,
@@ -141,7 +147,7 @@ def find_planned_stop(
     )
     if plan.kind == "signal_received":
         words += "; if nobody meant that, find the signal's sender, and start it without a terminal"
-    is_handled = episode.of("done") or any(one.kind == "saved" for one in episode.progress)
+    is_handled = episode.of("done") or any(event.kind == "saved" for event in episode.progress)
     went_on = episode.recovered and not episode.restarted
     if plan.details.signal in ("SIGHUP", "1") and not (is_handled or went_on):
         return hangup_finding(plan.evidence(), context)
@@ -153,7 +159,7 @@ def find_planned_stop(
         ),
         f"The job did not fail: {words}. Errors after that are one side being ended before the "
         "other.",
-        evidence=[plan.evidence(), *(one.evidence() for one in trouble[:3])],
+        evidence=[plan.evidence(), *(event.evidence() for event in trouble[:3])],
         state="resolved",
     )
 
@@ -176,13 +182,13 @@ def _after_the_end(
     a run that has reached its goal.
     """
     own = [
-        one
-        for one in causes
-        if one.cause and one.kind != "segfault" and not _OF_TEARDOWN.search(one.record.text)
+        event
+        for event in causes
+        if event.cause and event.kind != "segfault" and not _OF_TEARDOWN.search(event.record.text)
     ]
-    was_killed = any(exit_code(one) in (-9, 137) for one in causes)
+    was_killed = any(exit_code(event) in (-9, 137) for event in causes)
     if (
-        own or was_killed or any(one.kind == "watchdog_timeout" for one in trouble)
+        own or was_killed or any(event.kind == "watchdog_timeout" for event in trouble)
     ) and log.success is None:
         return None
     why = "The job did not fail: it ran to its end."
@@ -190,7 +196,7 @@ def _after_the_end(
         "job.planned_stop",
         context.job_subject,
         why + (" The errors after that are those of its teardown." if trouble else ""),
-        evidence=[end.evidence(), *(one.evidence() for one in trouble[:3])],
+        evidence=[end.evidence(), *(event.evidence() for event in trouble[:3])],
         state="resolved",
     )
 
@@ -227,7 +233,7 @@ def _is_own_end(cause: LogRecord, plans: list[LogRecord]) -> bool:
     """
     if cause.kind != "task_exit":
         return True
-    was_handled = any(not _step_cancel(one) for one in plans)
+    was_handled = any(not _step_cancel(event) for event in plans)
     return exit_code(cause) not in (None, -9, 137) and (is_crash(cause) or not was_handled)
 
 
@@ -258,9 +264,9 @@ def _silent_before(plan: LogRecord, log: TrainingLog, context: Context) -> Findi
         return None
     last, usual = progress
     others = [
-        one.stamp
-        for one in log.progress
-        if one.kind in ("saved", "phase_eval", "phase_checkpoint") and one.stamp is not None
+        event.stamp
+        for event in log.progress
+        if event.kind in ("saved", "phase_eval", "phase_checkpoint") and event.stamp is not None
     ]
     silent = plan.stamp - max([last, *(stamp for stamp in others if stamp <= plan.stamp)])
     if silent < max(SILENT_SECONDS_MIN, SILENT_GAPS * usual):

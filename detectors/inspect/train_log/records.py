@@ -242,20 +242,22 @@ class Episode:
     def is_of_preparation(self) -> bool:
         """Return whether only a command of the job script has failed, before the first step."""
         return self.is_at_start and all(
-            one.kind == "cause" and one.cause is not None and one.cause.fault == "job.app_error"
-            for one in self.records
+            event.kind == "cause"
+            and event.cause is not None
+            and event.cause.fault == "job.app_error"
+            for event in self.records
         )
 
-    def add(self, one: LogRecord) -> None:
+    def add(self, event: LogRecord) -> None:
         """Keep a record, up to a limit for each kind."""
-        self.counts[one.kind] += 1
-        self.is_of_a_part |= one.is_of_a_part or one.kind == "cuda_error"
-        if self.counts[one.kind] <= KEEP_OF_A_KIND:
-            self.records.append(one)
+        self.counts[event.kind] += 1
+        self.is_of_a_part |= event.is_of_a_part or event.kind == "cuda_error"
+        if self.counts[event.kind] <= KEEP_OF_A_KIND:
+            self.records.append(event)
 
     def of(self, *kinds: str) -> list[LogRecord]:
         """Return the records of these kinds, in order."""
-        return [one for one in self.records if one.kind in kinds]
+        return [event for event in self.records if event.kind in kinds]
 
 
 @dataclass(slots=True)
@@ -308,19 +310,21 @@ class TrainingLog:
         is_last = last is not None and (
             last.kind == "script_end" or is_of_last_epoch(last.record.text)
         )
-        return (is_last or self.has_own_end) and all(one.recovered for one in self.episodes)
+        return (is_last or self.has_own_end) and all(episode.recovered for episode in self.episodes)
 
     def end(self) -> End:
         """Return how far the run has come. That judges its figures, and excuses no error."""
         if self.has_ended_well():
             return End.REACHED
-        if not all(one.recovered for one in self.episodes):
+        if not all(episode.recovered for episode in self.episodes):
             return End.NOT_REACHED
         if self.figures.has_printed_all_steps():
             return End.REACHED
         if self.figures.has_steps_left():
             return End.NOT_REACHED
-        is_over = any(says_any_end(one, self.last_progress_in(one)) for one in self.sources)
+        is_over = any(
+            says_any_end(source, self.last_progress_in(source)) for source in self.sources
+        )
         return End.REACHED if is_over and not self.has_work_left() else End.UNKNOWN
 
     def last_progress_in(self, source: Source) -> int:
@@ -336,7 +340,9 @@ class TrainingLog:
         if self.has_own_end:
             return False
         epochs = filter(None, map(_newest_epoch, self.sources))
-        return self.figures.has_steps_left() or any(int(one[1]) < int(one[2]) for one in epochs)
+        return self.figures.has_steps_left() or any(
+            int(match[1]) < int(match[2]) for match in epochs
+        )
 
     def trains_after(self, line: EvidenceLine) -> bool:
         """Return whether a step or an epoch follows a line; never, among several files."""
@@ -356,7 +362,7 @@ class TrainingLog:
         if last is None or last.recovered or set(last.counts) != {"done"}:
             return False
         # Megatron is "exiting program" when its time is up, and goes on in the next job.
-        return not any("exiting program" in one.record.text for one in last.records)
+        return not any("exiting program" in event.record.text for event in last.records)
 
     def node_at(self, address: str, context: Context) -> str | None:
         """Return the node behind an address that the context or the log itself names."""
@@ -401,8 +407,8 @@ def read_log(
         ]
         records = _merged(streams)
     builder = _Builder(log)
-    for one in records:
-        builder.add(one)
+    for event in records:
+        builder.add(event)
     builder.close()
     ends = ((source, log.last_progress_in(source)) for source in sources[:FILES_MAX])
     log.has_own_end = any(line and says_own_end(source, line) for source, line in ends)
@@ -434,11 +440,11 @@ class _Builder:
         self._has_advanced = False
         self._last_progress = ""
 
-    def add(self, one: LogRecord) -> None:
+    def add(self, event: LogRecord) -> None:
         """Sort in the next record."""
         self._order += 1
-        one.order = self._order
-        record = one.record
+        event.order = self._order
+        record = event.record
         log = self._log
         if record.rank is not None and len(log.ranks) < RANKS_MAX:
             log.ranks.add(record.rank)
@@ -449,66 +455,66 @@ class _Builder:
             log.nodes.add(record.node)
         kind = record.kind
         if kind in ("loss_line", "script_end", "epoch"):
-            self._result(one)
+            self._result(event)
             return
-        if self._is_ignored(one):
+        if self._is_ignored(event):
             return
         if kind == "unread":
             if len(log.unread) < KEEP_OF_A_KIND:
-                log.unread.append(one)
+                log.unread.append(event)
             self._steps_unread = 0
             self._chars_since = 0
         elif kind == "address":
             if record.node and len(log.addresses) < NODES_MAX:
-                log.addresses[one.details.address or ""] = record.node
+                log.addresses[event.details.address or ""] = record.node
         elif kind == "connected":
             if self._open is not None and set(self._open.counts) == {"nccl_warn"}:
                 self._open = None  # NCCL has found a way around what it warned of
         elif kind == "harmless":
             if record.entry is not None and record.entry.fault:
-                log.notes.setdefault(record.entry.name, one)
+                log.notes.setdefault(record.entry.name, event)
         elif kind == "progress":
             if record.text != self._last_progress:  # several ranks may print one line
                 self._advanced()
                 log.losses_since_nan += "loss" in record.text.lower()
-            log.last_epoch = one
+            log.last_epoch = event
             self._last_progress = record.text
         elif kind == "finished":
-            self._finished(one)
+            self._finished(event)
         elif kind in ("reason", "absent_rank"):
             if self._open is not None:
-                self._open.add(one)
+                self._open.add(event)
         elif kind == "elastic_field":
-            self._elastic(one)
+            self._elastic(event)
         elif kind == "overflow":
-            if one.details.scale is not None:
-                log.overflows.append(one)
+            if event.details.scale is not None:
+                log.overflows.append(event)
                 log.losses_since_overflow = 0
         elif kind in RESULTS:
             if kind == "nan_text":
                 log.losses_since_nan = 0
             if len(log.results) < KEEP_OF_A_KIND:
-                log.results.append(one)
+                log.results.append(event)
         elif kind in PROGRESS:
-            self._progress(one)
+            self._progress(event)
         else:
             if kind == "done" and self._has_trained_on():
                 self._recover()  # that step was not a line printed late
             if kind == "elastic_root":
                 self._root_at = inf
-            self._trouble(one)
+            self._trouble(event)
 
-    def _is_ignored(self, one: LogRecord) -> bool:
+    def _is_ignored(self, event: LogRecord) -> bool:
         """Return whether a record reports an error that did not end its process."""
-        if one.kind == "ignored_traceback":
+        if event.kind == "ignored_traceback":
             return True
-        if one.kind in _OF_SYSTEM_CALLS and " DEBUG " in one.record.text:
+        if event.kind in _OF_SYSTEM_CALLS and " DEBUG " in event.record.text:
             return True
-        if one.kind == "ignored_exception":
+        if event.kind == "ignored_exception":
             self._log.unread.clear()  # the first line of its traceback
             return True
-        is_of_traceback = one.kind in ("unread", "exception", "cause")
-        return one.is_ignored and is_of_traceback and not one.is_of_a_part
+        is_of_traceback = event.kind in ("unread", "exception", "cause")
+        return event.is_ignored and is_of_traceback and not event.is_of_a_part
 
     def _step(self, found: Step, text: str) -> None:
         step = found.number
@@ -531,27 +537,27 @@ class _Builder:
             self._last_step_text = text
         self._advanced()
 
-    def _result(self, one: LogRecord) -> None:
+    def _result(self, event: LogRecord) -> None:
         """Handle a loss without a step, the heading of an epoch, or a script's own last words."""
-        if one.kind == "script_end":
+        if event.kind == "script_end":
             if self._has_trained_on():
                 self._recover()
             if self._has_advanced or self._losses_since:
-                self._log.last_epoch = one
-        elif one.kind == "epoch" or "%|" in one.record.text:
-            self._epoch(one)
-        elif "loss" in one.record.text.lower():
+                self._log.last_epoch = event
+        elif event.kind == "epoch" or "%|" in event.record.text:
+            self._epoch(event)
+        elif "loss" in event.record.text.lower():
             self._further_loss()
-            self._chars_since += len(one.record.text)
+            self._chars_since += len(event.record.text)
             if self._chars_since > BUFFER_CHARS:
                 self._advanced()
 
-    def _epoch(self, one: LogRecord) -> None:
+    def _epoch(self, event: LogRecord) -> None:
         """Handle a heading or a full bar. A loop that only catches errors prints no losses."""
-        text = one.record.text
+        text = event.record.text
         if is_next_epoch(self._epoch_text, text):
             self._has_new_heading = True
-            is_bar = one.kind != "epoch"
+            is_bar = event.kind != "epoch"
             self._log.losses_since_nan += is_bar
             if is_bar or self._losses_since:
                 self._advanced()
@@ -571,8 +577,9 @@ class _Builder:
             return
         # Libraries say that they find no GPU, and use the CPU.
         is_survivable = all(
-            one.kind not in FATAL or (one.cause is not None and one.cause.fault == "gpu.missing")
-            for one in self._open.records
+            event.kind not in FATAL
+            or (event.cause is not None and event.cause.fault == "gpu.missing")
+            for event in self._open.records
         )
         if self._open.is_at_start and is_survivable:
             self._recover()
@@ -593,19 +600,19 @@ class _Builder:
             if self._steps_since >= STEPS_TO_RECOVER:
                 self._recover()
 
-    def _finished(self, one: LogRecord) -> None:
+    def _finished(self, event: LogRecord) -> None:
         """Handle the regular end of a run: it has survived what came before."""
-        if self._follows_failure(one):
-            if _AFTER_ANY_END in one.record.text:
+        if self._follows_failure(event):
+            if _AFTER_ANY_END in event.record.text:
                 self._steps_since = -1  # detectron2 then prints the step that has failed
             return
         self._log.unread.clear()
         if self._open is not None and not self._open.counts.keys() <= {"finished"}:
             self._recover()
-        if one.record.entry is not None and one.record.entry.role == "success":
-            self._log.success = one
+        if event.record.entry is not None and event.record.entry.role == "success":
+            self._log.success = event
             self._steps_after_goal = 0
-        self._trouble(one)
+        self._trouble(event)
 
     def _follows_failure(self, end: LogRecord) -> bool:
         """Return whether the words of a regular end directly follow an error that ended a rank."""
@@ -613,10 +620,10 @@ class _Builder:
             return False
         if end.record.entry is not None and end.record.entry.role == "success":
             return False
-        errors = [one for one in self._open.records if one.cause is not None]
+        errors = [event for event in self._open.records if event.cause is not None]
         if _AFTER_ANY_END in end.record.text:
             return bool(errors) and not self._open.is_at_start
-        return any(_UNCAUGHT.match(one.record.text) for one in errors)
+        return any(_UNCAUGHT.match(event.record.text) for event in errors)
 
     def _recover(self) -> None:
         assert self._open is not None
@@ -624,22 +631,22 @@ class _Builder:
         self._open.restarted = self._restart_since
         self._finish()
 
-    def _progress(self, one: LogRecord) -> None:
+    def _progress(self, event: LogRecord) -> None:
         keep = self._open.progress if self._open else self._log.progress
         if len(keep) < KEEP_OF_A_KIND:
-            keep.append(one)
-        if one.kind in STARTS:
+            keep.append(event)
+        if event.kind in STARTS:
             is_first = self._open is not None and self._open.is_of_preparation()
-            self._restart_since |= one.kind == "attempt" or not is_first
-            self._log.figures.started(one.kind, one.details.step, one.file)
+            self._restart_since |= event.kind == "attempt" or not is_first
+            self._log.figures.started(event.kind, event.details.step, event.file)
 
-    def _trouble(self, one: LogRecord) -> None:
+    def _trouble(self, event: LogRecord) -> None:
         log = self._log
-        port_is_back = one.kind == "ib_async" and "active" in (one.details.event or "")
+        port_is_back = event.kind == "ib_async" and "active" in (event.details.event or "")
         if port_is_back and self._open is None and log.episodes:
-            log.episodes[-1].add(one)
+            log.episodes[-1].add(event)
             return
-        if log.unread and one.kind not in ("nccl_warn", *FRAMES):
+        if log.unread and event.kind not in ("nccl_warn", *FRAMES):
             log.unread.clear()  # what comes below a traceback's first line says what it is
         if self._open is None:
             self._open = Episode(is_at_start=not self._has_advanced)
@@ -648,11 +655,11 @@ class _Builder:
         self._steps_since = 0
         self._losses_since = 0
         self._chars_since = 0
-        self._open.add(one)
+        self._open.add(event)
 
-    def _elastic(self, one: LogRecord) -> None:
+    def _elastic(self, event: LogRecord) -> None:
         """Join the fields of one item of a ChildFailedError block; the exit code comes last."""
-        record = one.record
+        record = event.record
         node = self._item[0] if record.node is None else record.node
         rank = self._item[1] if record.rank is None else record.rank
         self._item = (node, rank)
@@ -661,7 +668,9 @@ class _Builder:
         if record.details.exitcode is not None:
             self._item = (None, None)
             record = msgspec.structs.replace(record, kind="elastic_exit", rank=rank, node=node)
-            end = LogRecord(one.line, one.file, record, one.at, one.order, root_at=self._root_at)
+            end = LogRecord(
+                event.line, event.file, record, event.at, event.order, root_at=self._root_at
+            )
             end.is_later_failure = self._root_at is None
             self._root_at = None
             self._trouble(end)
@@ -728,16 +737,16 @@ def _thinned(stream: Iterable[LogRecord]) -> Iterator[LogRecord]:
     """
     left = STEPS_KEPT
     kept: Counter[str] = Counter()
-    for one in stream:
-        if one.kind == "step":
+    for event in stream:
+        if event.kind == "step":
             if left > 0:
                 left -= 1
-                yield one
+                yield event
             continue
         left = STEPS_KEPT
-        kept[one.kind] += 1
-        if kept[one.kind] <= KEEP_OF_A_KIND:
-            yield one
+        kept[event.kind] += 1
+        if kept[event.kind] <= KEEP_OF_A_KIND:
+            yield event
 
 
 def _merged(streams: list[list[LogRecord]]) -> list[LogRecord]:
@@ -749,11 +758,13 @@ def _merged(streams: list[list[LogRecord]]) -> list[LogRecord]:
     early: list[LogRecord] = []
     rest: list[LogRecord] = []
     for stream in streams:
-        steps = (n for n, one in enumerate(stream, 1) if one.kind == "step" and one.at is None)
+        steps = (
+            n for n, event in enumerate(stream, 1) if event.kind == "step" and event.at is None
+        )
         end = max(steps, default=0)
         early += stream[:end]
         rest += stream[end:]
-    return early + sorted(rest, key=lambda one: (one.at is None, one.at or 0.0))
+    return early + sorted(rest, key=lambda event: (event.at is None, event.at or 0.0))
 
 
 def _year_in(source: Source) -> int:

@@ -28,7 +28,9 @@ _HEADING: Final = re.compile(
     re.IGNORECASE,
 )
 _HEADING_CHARS_MAX: Final = 400
-_SPELLINGS: Final = tuple(one for word in STAGE_WORDS for one in (word, word.title(), word.upper()))
+_SPELLINGS: Final = tuple(
+    spelling for word in STAGE_WORDS for spelling in (word, word.title(), word.upper())
+)
 
 
 def with_headings(

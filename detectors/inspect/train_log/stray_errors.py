@@ -18,19 +18,19 @@ def drop_stray_errors(log: TrainingLog, context: Context) -> None:
     excused = {source.file: source.unread.excused for source in log.sources}
 
     def kept(records: list[LogRecord]) -> list[LogRecord]:
-        return [one for one in records if one.line not in excused[one.file]]
+        return [event for event in records if event.line not in excused[event.file]]
 
-    for episode in (one for one in log.episodes if _is_survived(one, log)):
+    for episode in (episode for episode in log.episodes if _is_survived(episode, log)):
         for source in log.sources:
             _excuse(episode, source, log.strays.get(source.file, []))
-        dropped = [one for one in episode.records if one.line in excused[one.file]]
+        dropped = [event for event in episode.records if event.line in excused[event.file]]
         if dropped:
             place = dropped[0].evidence().place
             context.explain(f"the traceback at {place} is dropped: it did not end its process")
-        episode.counts -= Counter(one.kind for one in dropped)
+        episode.counts -= Counter(event.kind for event in dropped)
         episode.records = kept(episode.records)
     log.unread = kept(log.unread)
-    log.episodes = [one for one in log.episodes if one.records]
+    log.episodes = [episode for episode in log.episodes if episode.records]
 
 
 def _is_survived(episode: Episode, log: TrainingLog) -> bool:
@@ -44,11 +44,13 @@ def _is_survived(episode: Episode, log: TrainingLog) -> bool:
 
 
 def _excuse(episode: Episode, source: Source, strays: list[range]) -> None:
-    own = [one for one in episode.records if one.file == source.file] if strays else []
-    own.sort(key=lambda one: one.line)
-    numbers = [one.line for one in own]
+    own = [event for event in episode.records if event.file == source.file] if strays else []
+    own.sort(key=lambda event: event.line)
+    numbers = [event.line for event in own]
     for lines in strays if own else ():
         inside = own[bisect_left(numbers, lines.start) : bisect_left(numbers, lines.stop)]
-        is_harmless = all(one.kind in _OF_TRACEBACKS and not one.is_of_a_part for one in inside)
+        is_harmless = all(
+            event.kind in _OF_TRACEBACKS and not event.is_of_a_part for event in inside
+        )
         if is_harmless and (inside or not episode.recovered):
             source.unread.excused.update(lines)

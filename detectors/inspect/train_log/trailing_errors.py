@@ -43,7 +43,7 @@ def with_known_last_words(
 ) -> list[Finding]:
     """Name the cause of an exit that has none, or of a log's end without any finding."""
     if found:
-        return [_explained(one, log, context) for one in found]
+        return [_explained(candidate, log, context) for candidate in found]
     for source in () if log.has_ended_well() else log.sources:
         end, _ = next(source.last_lines(), (0, ""))
         if (said := _last_words(source, end + 1, None, log, context)) is not None:
@@ -71,7 +71,9 @@ def _of_destructor(source: Source, log: TrainingLog, context: Context) -> Findin
 
 def _raised_by_last_line(source: Source, log: TrainingLog, context: Context) -> Finding | None:
     """Return the finding of a traceback that is cut off right below the statement that raised."""
-    end, last = next((one for one in source.last_lines() if any(map(str.isalpha, one[1]))), (0, ""))
+    end, last = next(
+        (line for line in source.last_lines() if any(map(str.isalpha, line[1]))), (0, "")
+    )
     rank = origin(last).rank
     traceback = log.last_tracebacks.get(source.file)
     cut = traceback.exceptions[-1] if traceback and traceback.exceptions else None
@@ -91,7 +93,7 @@ def _raised_by_last_line(source: Source, log: TrainingLog, context: Context) -> 
 
 def _above_cut_traceback(source: Source, log: TrainingLog, context: Context) -> Finding | None:
     """Return the finding of a specific complaint above a traceback that lacks its exception."""
-    lines = [one.evidence() for one in log.unread if one.file == source.file]
+    lines = [event.evidence() for event in log.unread if event.file == source.file]
     if (cut := last_cut_traceback(lines)) is None:
         return None
     said = _last_words(source, cut.line, None, log, context)
@@ -102,31 +104,33 @@ def _above_cut_traceback(source: Source, log: TrainingLog, context: Context) -> 
     return replace(said, explanation=why, evidence=(*said.evidence, cut))
 
 
-def _by_trace(one: Finding, log: TrainingLog) -> Finding:
+def _by_trace(found: Finding, log: TrainingLog) -> Finding:
     """Name the part of NCCL in which an error without a warning began."""
-    failure = one.evidence[0]
-    source = next(each for each in log.sources if each.file == failure.file)
+    failure = found.evidence[0]
+    source = next(source for source in log.sources if source.file == failure.file)
     first = None
-    for number, text in (each for each in source.last_lines() if each[0] < failure.line):
+    for number, text in (line for line in source.last_lines() if line[0] < failure.line):
         # Devices that NCCL passes over leave traces too, before it chooses its network.
         if failure.line - number > LINES_AFTER_FAILURE_MAX or "Using network" in text:
             break
         if trace := _TRACE.search(text[:LINE_CHARS_MAX]):
             first = (trace.lastgroup, number, text.strip()[:LINE_CHARS_MAX])
     if first is None:
-        return one
+        return found
     part, number, text = first
-    evidence = (EvidenceLine(line=number, text=text, file=source.file), *one.evidence)
-    return message_finding(log.messages.outcome(f"nccl_failed_in_{part}"), one.subject, evidence)
+    evidence = (EvidenceLine(line=number, text=text, file=source.file), *found.evidence)
+    return message_finding(log.messages.outcome(f"nccl_failed_in_{part}"), found.subject, evidence)
 
 
-def _explained(one: Finding, log: TrainingLog, context: Context) -> Finding:
-    if one.data.message == "nccl_failed_without_reason":
-        return _by_trace(one, log)
-    is_open = one.fault == "job.rank_exit" and one.is_vague and one.data.message in _WITHOUT_CAUSE
-    if not (is_open and one.evidence and one.state == "open"):
-        return one
-    first, *rest = one.evidence
+def _explained(found: Finding, log: TrainingLog, context: Context) -> Finding:
+    if found.data.message == "nccl_failed_without_reason":
+        return _by_trace(found, log)
+    is_open = (
+        found.fault == "job.rank_exit" and found.is_vague and found.data.message in _WITHOUT_CAUSE
+    )
+    if not (is_open and found.evidence and found.state == "open"):
+        return found
+    first, *rest = found.evidence
     # An error that is quoted before the exit counts only if it is near, as it does for an agent.
     is_far = (
         bool(rest)
@@ -136,21 +140,21 @@ def _explained(one: Finding, log: TrainingLog, context: Context) -> Finding:
     if is_far and parse_line(first.text, book=log.messages) is None:
         first = rest[0]
     sources = (source for source in log.sources if source.file == first.file)
-    said = (_last_words(source, first.line + 1, one, log, context) for source in sources)
-    return next(said, None) or _of_worker(one, log)
+    said = (_last_words(source, first.line + 1, found, log, context) for source in sources)
+    return next(said, None) or _of_worker(found, log)
 
 
-def _of_worker(one: Finding, log: TrainingLog) -> Finding:
+def _of_worker(candidate: Finding, log: TrainingLog) -> Finding:
     """Say which helper process has ended, if the first error is its owner's complaint."""
-    first = one.evidence[0]
-    source = next((each for each in log.sources if each.file == first.file), None)
+    first = candidate.evidence[0]
+    source = next((source for source in log.sources if source.file == first.file), None)
     if source is None:
-        return one
+        return candidate
     above = (text for number, text in source.last_lines() if number < first.line)
     if (entry := entry_of_lost_worker(first.text, above, log.messages)) is None:
-        return one
-    found = message_finding(entry, one.subject, one.evidence)
-    return replace(found, is_vague=True, culprit=one.culprit, response=one.response)
+        return candidate
+    found = message_finding(entry, candidate.subject, candidate.evidence)
+    return replace(found, is_vague=True, culprit=candidate.culprit, response=candidate.response)
 
 
 def _last_words(

@@ -21,18 +21,18 @@ _CONTEXT_LOST: Final = re.compile(
 )
 
 
-def is_trouble(one: LogRecord) -> bool:
+def is_trouble(event: LogRecord) -> bool:
     """Return whether a record is a sign of failure.
 
     Orders to stop, and ports that come back, are not.
     """
-    if one.kind in PLANS:
-        return one.details.kind in ("node_failure", "oom")
-    if one.kind == "exception" and one.details.kind == "user":
+    if event.kind in PLANS:
+        return event.details.kind in ("node_failure", "oom")
+    if event.kind == "exception" and event.details.kind == "user":
         return False
-    if one.kind == "ib_async":
-        return "active" not in (one.details.event or "")
-    return one.kind not in (
+    if event.kind == "ib_async":
+        return "active" not in (event.details.event or "")
+    return event.kind not in (
         "stepd_terminated",
         "launcher_end",
         "rendezvous_end",
@@ -48,18 +48,20 @@ def is_trouble(one: LogRecord) -> bool:
     )
 
 
-def is_failed_save(one: LogRecord) -> bool:
+def is_failed_save(event: LogRecord) -> bool:
     """Return whether a snapshot could not be written.
 
     An order to stop excuses much, but not the loss of the last state.
     """
-    full = any(word in (one.details.errno or "") for word in ("space left", "quota"))
-    return one.kind == "checkpoint_failed" or (one.kind in ("storage_error", "exception") and full)
+    full = any(word in (event.details.errno or "") for word in ("space left", "quota"))
+    return event.kind == "checkpoint_failed" or (
+        event.kind in ("storage_error", "exception") and full
+    )
 
 
-def ends_its_process(one: LogRecord) -> bool:
+def ends_its_process(event: LogRecord) -> bool:
     """Return whether a record is a crash, or an error after which a GPU's context is lost."""
-    return one.kind == "segfault" or _CONTEXT_LOST.search(one.record.text) is not None
+    return event.kind == "segfault" or _CONTEXT_LOST.search(event.record.text) is not None
 
 
 def has_continued(episode: Episode) -> bool:
@@ -70,4 +72,4 @@ def has_continued(episode: Episode) -> bool:
     """
     if not episode.recovered or episode.restarted or episode.of("elastic_exit"):
         return False
-    return not (episode.of("task_exit") and any(tier(one) == 2 for one in episode.records))
+    return not (episode.of("task_exit") and any(tier(event) == 2 for event in episode.records))

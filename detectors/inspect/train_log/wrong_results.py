@@ -57,7 +57,7 @@ def find_wrong_results(log: TrainingLog, context: Context) -> list[Finding]:
     if in_words and in_words[0].response == "page":
         return in_words
     if log.episodes:
-        found = [one for one in found if one.fault != "job.straggler"]
+        found = [candidate for candidate in found if candidate.fault != "job.straggler"]
     return strongest_first(in_words + found)[:1] or _spoiled_last_step(log, context)
 
 
@@ -66,7 +66,7 @@ def _newest_with(source: Source, words: str, count: int) -> list[EvidenceLine]:
     lines = islice(source.last_lines(), _WARNING_LINES_MAX)
     return [
         EvidenceLine(line=number, text=text[:LINE_CHARS_MAX].strip(), file=source.file)
-        for number, text in islice((one for one in lines if words in one[1]), count)
+        for number, text in islice((line for line in lines if words in line[1]), count)
     ]
 
 
@@ -88,7 +88,7 @@ def _dropped_labels(log: TrainingLog, context: Context) -> list[Finding]:
         return []
     for source in log.sources:
         steps = _newest_with(source, _STEP, _STEPS_TO_AGREE)
-        if not steps or not all(_ZERO_LOSS in one.text for one in steps):
+        if not steps or not all(_ZERO_LOSS in line.text for line in steps):
             continue
         for words in entry.literals:
             if warning := _newest_with(source, words, 1):
@@ -113,13 +113,13 @@ def _in_words(log: TrainingLog, context: Context) -> list[Finding]:
                 next_steps=SPOILED_STEPS,
             )
         ]
-    if lowest := [one for one in log.results if one.kind == "scale_minimum"]:
+    if lowest := [event for event in log.results if event.kind == "scale_minimum"]:
         return [
             finding(
                 "job.loss_nan",
                 context.job_subject,
                 "Steps are skipped at the lowest loss scale: gradients overflow at every scale.",
-                evidence=[one.evidence() for one in lowest[-6:]],
+                evidence=[event.evidence() for event in lowest[-6:]],
                 response="page",
                 next_steps=SPOILED_STEPS,
             )
@@ -136,18 +136,18 @@ def _in_words(log: TrainingLog, context: Context) -> list[Finding]:
                 next_steps=(_AVOID_OVERFLOWS, *SPOILED_STEPS[1:]),
             )
         ]
-    lines = [one for one in log.results if one.kind == "nan_text"]
+    lines = [event for event in log.results if event.kind == "nan_text"]
     if not lines:
         return []
-    ranks = {one.record.rank for one in lines if one.record.rank is not None}
-    on_data = any(word in one.record.text.lower() for one in lines for word in _ON_DATA)
+    ranks = {event.record.rank for event in lines if event.record.rank is not None}
+    on_data = any(word in event.record.text.lower() for event in lines for word in _ON_DATA)
     return [
         finding(
             "job.loss_nan",
             context.rank_subject(ranks.pop() if len(ranks) == 1 else None),
             "A rank reports values that are not finite."
             + (" They come with the data." if on_data else ""),
-            evidence=[one.evidence() for one in lines],
+            evidence=[event.evidence() for event in lines],
             culprit="data" if on_data else "app",
             repair="fix_data" if on_data else "fix_app",
             response=_response_to_words(lines, log),
@@ -178,16 +178,16 @@ def _response_to_words(lines: list[LogRecord], log: TrainingLog) -> Response:
 
 def _reruns(log: TrainingLog, context: Context) -> list[Finding]:
     """Analyze the results of the rerun state machine, or else replicas that differ."""
-    verdicts = [one for one in log.results if one.kind == "rerun"]
+    verdicts = [event for event in log.results if event.kind == "rerun"]
     if not verdicts:
-        mismatch = [one for one in log.results if one.kind == "replica_mismatch"]
+        mismatch = [event for event in log.results if event.kind == "replica_mismatch"]
         return _mismatch(mismatch, context) if mismatch else []
     lines = [
-        one.evidence()
-        for one in log.results
-        if one.kind in ("rerun", "rerun_unexpected", "rerun_same_gpu")
+        event.evidence()
+        for event in log.results
+        if event.kind in ("rerun", "rerun_unexpected", "rerun_same_gpu")
     ]
-    by_verdict = {one.details.verdict: one for one in reversed(verdicts)}
+    by_verdict = {event.details.verdict: event for event in reversed(verdicts)}
     if "persistent" in by_verdict:
         # The line of the second rerun is printed by the other, good device: the suspect is the
         # device of the first.
@@ -261,7 +261,7 @@ def _transient_errors(
 
     One device did so again and again, many devices once, or one once.
     """
-    place, steps = max(transient, key=lambda one: len(one.steps))
+    place, steps = max(transient, key=lambda transient: len(transient.steps))
     if len(steps) >= REPEATS_TO_DRAIN:
         text = (
             f"{len(steps)} times a repeated step gave another answer on this one GPU, with the "
@@ -287,42 +287,42 @@ def _transient_errors(
 def _transient(verdicts: list[LogRecord], log: TrainingLog, context: Context) -> list[_Transient]:
     """Return devices with results that did not repeat, each with its steps."""
     devices: dict[Subject, _Transient] = {}
-    for one in verdicts:
-        if one.details.verdict != "transient":
+    for event in verdicts:
+        if event.details.verdict != "transient":
             continue
-        place = _place(one, log, context)
+        place = _place(event, log, context)
         is_known = place.gpu is not None
         key = Subject(node=place.node, gpu=place.gpu) if is_known else Subject(rank=place.rank)
-        unexpected = _unexpected_before(one, log)
-        step = one.details.step or (unexpected.details.step if unexpected else None)
+        unexpected = _unexpected_before(event, log)
+        step = event.details.step or (unexpected.details.step if unexpected else None)
         devices.setdefault(key, _Transient(place, set())).steps.add(step)
     return list(devices.values())
 
 
-def _unexpected_before(one: LogRecord, log: TrainingLog) -> LogRecord | None:
+def _unexpected_before(event: LogRecord, log: TrainingLog) -> LogRecord | None:
     """Return the newest unexpected result before a line."""
     before = [
         other
         for other in log.results
-        if other.kind == "rerun_unexpected" and other.order < one.order
+        if other.kind == "rerun_unexpected" and other.order < event.order
     ]
     return before[-1] if before else None
 
 
-def _place(one: LogRecord | None, log: TrainingLog, context: Context) -> Subject:
+def _place(event: LogRecord | None, log: TrainingLog, context: Context) -> Subject:
     """Return rank, node and GPU of a rerun line.
 
     One that names none belongs to the unexpected result before it.
     """
-    if one is None:
+    if event is None:
         unexpected = next(
             (other for other in log.results if other.kind == "rerun_unexpected"), None
         )
         return context.rank_subject(unexpected.record.rank if unexpected else None)
-    rank = one.record.rank
-    if rank is None and (unexpected := _unexpected_before(one, log)) is not None:
+    rank = event.record.rank
+    if rank is None and (unexpected := _unexpected_before(event, log)) is not None:
         rank = unexpected.record.rank
-    return context.rank_subject(rank) | Subject(node=one.record.node, gpu=one.record.gpu)
+    return context.rank_subject(rank) | Subject(node=event.record.node, gpu=event.record.gpu)
 
 
 def _sdc(
@@ -343,8 +343,8 @@ def _sdc(
 
 def _mismatch(lines: list[LogRecord], context: Context) -> list[Finding]:
     """Analyze replicas that should be equal and differ; a single named rank is the suspect."""
-    ranks = {one.record.rank for one in lines if one.record.rank is not None}
-    evidence = [one.evidence() for one in lines]
+    ranks = {event.record.rank for event in lines if event.record.rank is not None}
+    evidence = [event.evidence() for event in lines]
     if len(ranks) == 1:
         text = "One rank's weights differ from those of its replicas: a device that computes wrong."
         return [_sdc(context.rank_subject(ranks.pop()), evidence, text, "drain")]

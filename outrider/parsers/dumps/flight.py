@@ -210,7 +210,7 @@ def make_dump(raw: Any, rank: int | None = None, file: str | None = None) -> Ran
     if not isinstance(raw, dict) or not ({"entries", "pg_status", "pg_config"} & raw.keys()):
         raise InputError("is not a flight record: it has neither entries nor pg_status", file=file)
     members, names = _groups(_table(raw, "pg_config"))
-    entries = [one for one in _list(raw.get("entries"))[-ENTRIES_MAX:] if isinstance(one, dict)]
+    entries = [item for item in _list(raw.get("entries"))[-ENTRIES_MAX:] if isinstance(item, dict)]
     status = {
         _key(key): progress
         for key, value in _table(raw, "pg_status").items()

@@ -405,7 +405,7 @@ def read_netdev(text: str) -> Signal | None:
     if match["rest"] == "link " and not (match["name"] or "").startswith(("eth", "en", "ib")):
         return None  # disks have links too
     said = text[match.end() :].lower()
-    state = next((one for one in ("up", "down") if said.startswith(one)), None)
+    state = next((word for word in ("up", "down") if said.startswith(word)), None)
     if state is None or not match["name"] or re.match(VIRTUAL_INTERFACE, match["name"]):
         return None
     return make_signal("link", text, data={"state": state}, **keys)

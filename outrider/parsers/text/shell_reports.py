@@ -30,7 +30,7 @@ _NAMES: Final = {
     Signals.SIGBUS: ("Bus error",),
     Signals.SIGFPE: ("Floating point exception",),
 }
-_SIGNALS: Final = {name: one for one, names in _NAMES.items() for name in names}
+_SIGNALS: Final = {name: number for number, names in _NAMES.items() for name in names}
 _NAME: Final = "|".join(map(re.escape, _SIGNALS))
 #: The note `(core dumped)` is translated too; Chinese has parentheses of full width.
 _CORE: Final = r"(?P<core> *[(\uff08][^()]{3,40}[)\uff09])?"
@@ -44,9 +44,9 @@ _WITH_COMMAND: Final = re.compile(
 )
 #: GNU time and PyCharm give the signal's number.
 _BY_NUMBER: Final = re.compile(r"(?:Command terminated|\d \(interrupted) by signal (\d{1,2})\b")
-_NUMBERS: Final = {one.value: one for one in _NAMES}
+_NUMBERS: Final = {number.value: number for number in _NAMES}
 _OF_ZSH: Final = re.compile(r"(?:zsh:|\[\d{1,3}\][ +-]+\d{1,9}) ([a-z ]{5,30}?)(?:  | \(core)")
-_ZSH_NAMES: Final = {name.lower(): one for name, one in _SIGNALS.items()} | {
+_ZSH_NAMES: Final = {name.lower(): number for name, number in _SIGNALS.items()} | {
     "abort": Signals.SIGABRT,
     "illegal hardware instruction": Signals.SIGILL,
 }

@@ -261,7 +261,9 @@ class _JsonExport:
         if not line.startswith((b'{"', b'[{"')):
             return b""
         records = [
-            one for one in cls._records(line.decode("utf-8", "replace")) if isinstance(one, dict)
+            record
+            for record in cls._records(line.decode("utf-8", "replace"))
+            if isinstance(record, dict)
         ]
         # Stores answer with the newest record first, or stream by stream.
         records.sort(key=lambda one: str(next((one[key] for key in _TIMES if key in one), "")))
@@ -314,7 +316,7 @@ class _Csv:
 
     def __init__(self, lines: Sequence[bytes]) -> None:
         lines = lines[self._title_rows(lines) :]
-        self._separator = next((one for one in ";\t|" if self._is_head(lines[:1], one)), ",")
+        self._separator = next((mark for mark in ";\t|" if self._is_head(lines[:1], mark)), ",")
         rows = [row for line in lines if (row := _row(line, self._separator))]
         self._count = Counter(map(len, rows)).most_common(1)[0][0] if rows else 0
         rows = [row for row in rows if len(row) == self._count]

@@ -71,10 +71,10 @@ class RasPoll:
         """Return the ranks in a job of `world` ranks: those in a communicator of all."""
         named = (self.members, self.missing, self.dead, *self.lagging.values())
         return {
-            one.process: one.rank
+            ras_rank.process: ras_rank.rank
             for some in named
-            for one in some
-            if one.size == world and one.rank is not None and one.node is not None
+            for ras_rank in some
+            if ras_rank.size == world and ras_rank.rank is not None and ras_rank.node is not None
         }
 
 
@@ -237,7 +237,7 @@ def _make_poll(raw: JsonObject, line: int) -> RasPoll:
         ranks = ranks[:RANKS_MAX]
         poll.ranks = max(poll.ranks, len(ranks))
         _add_lagging(poll, name, ranks, line)
-        lost = [one for one in _list(communicator.get("missing_ranks")) if isinstance(one, dict)]
+        lost = [item for item in _list(communicator.get("missing_ranks")) if isinstance(item, dict)]
         size = _int(communicator.get("size"))
         poll.members += [_json_rank(rank, line, "", size=size) for rank in ranks + lost]
         poll.pids.update(pid for rank in ranks if (pid := _int(rank.get("pid"))) is not None)

@@ -302,7 +302,7 @@ def read_query(text: str) -> Iterator[Field]:
         if pci is None or not line[:1].isspace() or not line.strip():
             continue
         indent = len(line) - len(line.lstrip())
-        headings = [one for one in headings if one[0] < indent]
+        headings = [heading for heading in headings if heading[0] < indent]
         if len(headings) >= NESTING_MAX:
             raise ReportError(TOO_DEEP)
         name, has_value, value = " ".join(line.split()).partition(" : ")
@@ -318,7 +318,9 @@ def _read_dcgm(text: str) -> Iterator[Field]:
         if is_too_deep(whole):
             raise ReportError(TOO_DEEP)
         report = whole.get("DCGM Diagnostic") or whole.get("DCGM GPU Diagnostic") or {}
-        statuses = (text.count("\n", 0, one.start()) + 1 for one in re.finditer('"status"', text))
+        statuses = (
+            text.count("\n", 0, match.start()) + 1 for match in re.finditer('"status"', text)
+        )
         for category in report.get("test_categories") or ():
             for test in category["tests"]:
                 yield from _dcgm_results(test, statuses)
@@ -342,7 +344,7 @@ def _dcgm_results(test: dict[str, Any], lines: Iterator[int]) -> Iterator[Field]
     for result in results + summary:
         line = next(lines, 1)
         status = str(result["status"])
-        is_repeated = result in summary and any(one["status"] == status for one in results)
+        is_repeated = result in summary and any(result["status"] == status for result in results)
         if is_repeated or status.lower().startswith(("skip", "not run")):
             continue
         warnings = result.get("warnings") or []

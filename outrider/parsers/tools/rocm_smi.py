@@ -80,7 +80,9 @@ def _from_json(text: str) -> tuple[list[Reading], set[int]]:
     except (ValueError, RecursionError):
         return [], set()
     own = range(text.count("\n", 0, start) + 1, text.count("\n", 0, end) + 2)
-    readings = [one for name, values in cards.items() for one in _of_card(name, values, text)]
+    readings = [
+        reading for name, values in cards.items() for reading in _of_card(name, values, text)
+    ]
     return readings, set(own)
 
 

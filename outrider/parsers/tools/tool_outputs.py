@@ -176,14 +176,14 @@ def read_tools(text: str) -> Iterator[Field]:
     of_amd, amd_lines = read_rocm_smi(text) if "rocm-smi" in names else ([], set[int]())
     if "rocm-smi --json" in names and not amd_lines:
         raise ReportError("is the output of rocm-smi --json, but is cut off or damaged")
-    if not judged and not any(one.name.startswith("Temperature") for one in of_amd):
+    if not judged and not any(reading.name.startswith("Temperature") for reading in of_amd):
         raise ReportError(
             f"is the output of {names}, which describes a machine and does not show its health: "
             "inspect its kernel log (dmesg -x)"
         )
     known = re.compile("|".join([_BETWEEN, *(tool.lines for tool in tools if tool.lines)]))
     yield from smi_table_fields(text)
-    for one in (one for one in of_amd if one.celsius is not None):
+    for one in (reading for reading in of_amd if reading.celsius is not None):
         yield Field(f"rocm-smi {one.name}: {one.celsius} C", one.line, gpu=one.gpu)
     rows = text.split("\n")
     doubt = _doubt_of_amd(of_amd)
@@ -208,10 +208,12 @@ def read_tools(text: str) -> Iterator[Field]:
 
 def _doubt_of_amd(readings: list[Reading]) -> str | None:
     """Return why the values of rocm-smi do not show healthy GPUs; None if they do."""
-    if odd := next((one for one in readings if one.is_doubtful), None):
+    if odd := next((reading for reading in readings if reading.is_doubtful), None):
         said = f"{odd.name}: {odd.value}"[:_LINE_CHARS_MAX]
         return f"has the output of rocm-smi, but line {odd.line} is no sign of health: {said!r}"
-    silent = {one.gpu for one in readings} - {one.gpu for one in readings if one.celsius}
+    silent = {reading.gpu for reading in readings} - {
+        reading.gpu for reading in readings if reading.celsius
+    }
     if silent:
         return (
             f"has the output of rocm-smi, but no temperature of GPU {min(silent)}: "

@@ -88,7 +88,7 @@ def is_history(head: bytes) -> bool:
     at = _title_rows(lines)
     # A log that prints such a table has other lines below it, and stays a log.
     whole = lines[at:] if len(head) < _HEAD_BYTES else lines[at:-1]
-    is_plain = not at and any(one in _plain(text[:4096].partition("\n")[0]) for one in _STEPS)
+    is_plain = not at and any(word in _plain(text[:4096].partition("\n")[0]) for word in _STEPS)
     return _begins_table(_first_rows(lines) if is_plain else list(filter(None, whole)))
 
 
@@ -174,7 +174,7 @@ def _from_table(text: str, file: str) -> dict[str, list[Point]]:
     step, columns = _read_header(header)
     name_at = header.index("run") if "run" in header else None
     parts = _loss_parts(header)
-    names = [_loss_name(_plain(one.rpartition(" - ")[2])) for one in header]
+    names = [_loss_name(_plain(cell.rpartition(" - ")[2])) for cell in header]
     moves = {
         run: is_among_moving_targets(header[own.loss], [names[own.loss], *_titles_of(run, header)])
         for run, own in columns.items()
@@ -190,8 +190,10 @@ def _from_table(text: str, file: str) -> dict[str, list[Point]]:
                 points = runs.setdefault(name if name_at is None else row[name_at], [])
                 point = _point(cells, file, rows.line_num, "loss" if parts else names[places.loss])
                 if parts:
-                    each = (_point([row[step], row[at], "", ""], file, point.line) for at in parts)
-                    point = point._replace(loss=sum(one.loss for one in each))
+                    generator = (
+                        _point([row[step], row[at], "", ""], file, point.line) for at in parts
+                    )
+                    point = point._replace(loss=sum(point.loss for point in generator))
                 points.append(point._replace(has_moving_target=True) if moves[name] else point)
     return runs
 
@@ -202,7 +204,7 @@ def _titles_of(run: str, header: list[str]) -> list[str]:
 
 def _loss_parts(header: list[str]) -> list[int]:
     """Return the columns whose sum is the training loss in a table of Ultralytics; else none."""
-    titles = [one.strip() for one in header]
+    titles = [cell.strip() for cell in header]
     if titles[:1] != ["epoch"] or not {"lr/pg0", "x/lr0"}.intersection(titles):
         return []
     return [at for at, title in enumerate(titles) if title.startswith("train/")]
@@ -218,7 +220,7 @@ def _loss_name(plain: str) -> str:
 
 def _read_header(header: list[str]) -> tuple[int, dict[str, _Columns]]:
     """Return the column of the step, and those of each run. W&B writes `RUN - KEY`."""
-    names = [_plain(one) for one in header]
+    names = [_plain(cell) for cell in header]
     if names == _TENSORBOARD_COLUMNS:
         return 1, {"": _Columns(2, None, None)}
     if parts := _loss_parts(header):
@@ -232,7 +234,9 @@ def _read_header(header: list[str]) -> tuple[int, dict[str, _Columns]]:
         if not key.endswith(("__MIN", "__MAX")):
             keys.setdefault(run, {}).setdefault(_plain(key), at)
     return names.index(step), {
-        run: _Columns(own[loss], *(own.get(_first(one, own) or "?") for one in (_NORMS, _RATES)))
+        run: _Columns(
+            own[loss], *(own.get(_first(wanted, own) or "?") for wanted in (_NORMS, _RATES))
+        )
         for run, own in keys.items()
         if (loss := _loss_among(own)) is not None
     }
@@ -244,27 +248,35 @@ def _from_events(content: bytes) -> list[Point]:
         by_tag.setdefault(scalar.tag, []).append(scalar)
     series = {_plain(tag): scalars for tag, scalars in by_tag.items()}
     norms, rates = (
-        {one.step: one.value for one in series.get(_first(names, series) or "?", ())}
+        {scalar.step: scalar.value for scalar in series.get(_first(names, series) or "?", ())}
         for names in (_NORMS, _RATES)
     )
     loss = _loss_among(series) or "?"
     name = _loss_name(loss)
     moves = is_among_moving_targets(loss, [name, *by_tag])
     return [
-        Point(one.step, one.value, norms.get(one.step), rates.get(one.step), one.event, name, moves)
-        for one in series.get(loss, ())
+        Point(
+            scalar.step,
+            scalar.value,
+            norms.get(scalar.step),
+            rates.get(scalar.step),
+            scalar.event,
+            name,
+            moves,
+        )
+        for scalar in series.get(loss, ())
     ]
 
 
 def _loss_among(names: Collection[str]) -> str | None:
     """Return the name of the training loss: a usual one, or the only one that may be it."""
-    losses = [one for one in names if "loss" in one.split() and not _NOT_TRAINING.search(one)]
+    losses = [name for name in names if "loss" in name.split() and not _NOT_TRAINING.search(name)]
     whole = next(filter(_OF_THE_WHOLE.fullmatch, losses), None)
     return _first(_LOSSES, names) or (losses[0] if len(losses) == 1 else whole)
 
 
 def _first(wanted: tuple[str, ...], names: Collection[str]) -> str | None:
-    return next((one for one in wanted if one in names), None)
+    return next((name for name in wanted if name in names), None)
 
 
 def _plain(name: str) -> str:

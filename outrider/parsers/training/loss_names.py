@@ -28,7 +28,7 @@ _SAME_DIGITS: Final = bytes.maketrans(b"123456789", b"000000000")
 @lru_cache(maxsize=256)
 def _names_moving_target(form: bytes) -> bool:
     text = form.decode()
-    return _MOVING.search(text) is not None or all(one.search(text) for one in _OF_AN_AGENT)
+    return _MOVING.search(text) is not None or all(pattern.search(text) for pattern in _OF_AN_AGENT)
 
 
 def has_moving_target(low: str, before_loss: str) -> bool:

@@ -59,14 +59,14 @@ def with_own_reasons(
         records = _with_reasons(block, records, year, book)
     if tracebacks:
         records = _with_last_exceptions(block, records, tracebacks, year, book)
-    if any(one in outline for one in (b"Error:", b"Exception:", _DEBUGGER_HEADING.encode())):
+    if any(sign in outline for sign in (b"Error:", b"Exception:", _DEBUGGER_HEADING.encode())):
         records = _with_whole_messages(block, records, year, book)
     return without_survived(block, records, tracebacks)
 
 
 def _with_whole_messages(block: bytes, records: Records, year: int, book: MessageBook) -> Records:
     """Join exceptions to the lines below them that no rule reads, where that gives an entry."""
-    places = [at for at, (_, one) in enumerate(records) if _is_bare(one) or _is_vague(one)]
+    places = [at for at, (_, record) in enumerate(records) if _is_bare(record) or _is_vague(record)]
     if not places:
         return records
     known = {offset for offset, _ in records}
@@ -160,7 +160,7 @@ def _with_reasons(block: bytes, records: Records, year: int, book: MessageBook) 
     lines = block.decode("utf-8", "replace").split("\n")
     added = []
     for offset, line in enumerate(lines):
-        heading = next((one for one in _HEADINGS if one in line), _HEADINGS[0])
+        heading = next((heading for heading in _HEADINGS if heading in line), _HEADINGS[0])
         before, found, said = line.partition(heading)
         at = offset
         if found and not said.strip() and offset + 1 < len(lines) and offset + 1 not in known:

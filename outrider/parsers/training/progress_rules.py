@@ -209,7 +209,7 @@ def parse_step(line: str, year: int) -> Record | None:
     found = _figures(low)
     if found is None:
         return None
-    values = {one.name: low[one.start : one.end] for one in found.places}
+    values = {figure.name: low[figure.start : figure.end] for figure in found.places}
     return _step_record(line, tuple(map(values.get, _NAMES)), year, found)
 
 
@@ -404,7 +404,7 @@ class StepParser:
             return
         found = _figures(line.lower())
         assert found is not None
-        places = sorted(found.places, key=lambda one: one.start)
+        places = sorted(found.places, key=lambda figure: figure.start)
         parts = []
         at = 0
         for name, start, end in places:
@@ -424,7 +424,7 @@ class StepParser:
             ]
             at = end
         parts.append(_any_digits(line[at:], 18))
-        at_place = {one.name: number for number, one in enumerate(places)}
+        at_place = {figure.name: number for number, figure in enumerate(places)}
         in_order = itemgetter(*(at_place.get(name, -1) for name in _NAMES))
         self._forms.insert(0, (re.compile("".join(parts)), in_order, found))
 

@@ -96,7 +96,7 @@ _SEARCHED: Final = tuple(
 
 _NO_DIGITS: Final = str.maketrans("", "", "0123456789")
 #: The literal of each gate without its digits, and the gate.
-_BARE_GATES: Final = tuple((one[0].translate(_NO_DIGITS), one) for one in GATES)
+_BARE_GATES: Final = tuple((gate[0].translate(_NO_DIGITS), gate) for gate in GATES)
 #: Forms of lines (without their digits) whose gates are remembered, and the longest of them.
 _FORMS_MAX: Final = 2000
 _FORM_CHARS_MAX: Final = 400

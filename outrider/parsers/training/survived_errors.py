@@ -24,11 +24,15 @@ def without_survived(
 ) -> list[tuple[int, Record]]:
     """Return the records of a block without handled errors above a failure."""
     failures = {
-        at: one
-        for at, one in records
-        if one.kind in _OTHER_FAILURES or (one.entry and one.entry.role == "cause")
+        at: record
+        for at, record in records
+        if record.kind in _OTHER_FAILURES or (record.entry and record.entry.role == "cause")
     }
-    own = [at for at, one in failures.items() if one.entry and one.entry.fault == "job.app_error"]
+    own = [
+        at
+        for at, record in failures.items()
+        if record.entry and record.entry.fault == "job.app_error"
+    ]
     if not own or len(failures) < 2:
         return records
     lines = block.decode("utf-8", "replace").split("\n")
@@ -49,12 +53,12 @@ def without_survived(
     last = max(rest, default=0)
     last_telling = max((at for at in rest if _has_own_cause(failures[at])), default=0)
     survived = {at for at in handled if at < last} | {at for at in warned if at < last_telling}
-    return [(at, one) for at, one in records if at not in survived]
+    return [(at, record) for at, record in records if at not in survived]
 
 
-def _has_own_cause(one: Record) -> bool:
+def _has_own_cause(record: Record) -> bool:
     """Return whether a failure says more than a name that a failed import has left undefined."""
-    entry = one.entry
+    entry = record.entry
     if entry is None or entry.fault == "job.rank_exit":
         return False
     return not (entry.is_catch_all or entry.is_wrapper or entry.name == "value_is_none")

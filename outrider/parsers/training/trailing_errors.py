@@ -129,7 +129,7 @@ def entry_of_lost_worker(line: str, above: Iterable[str], book: MessageBook) -> 
 
     @cache
     def frame() -> str:
-        return next((one for one in islice(above, LINES_AFTER_MAX) if ".py" in one), "")
+        return next((text for text in islice(above, LINES_AFTER_MAX) if ".py" in text), "")
 
     found = book.find("job", line[:LINE_CHARS_MAX], "last_words", frame)
     return found.message if found and found.message.is_catch_all else None
@@ -166,7 +166,11 @@ def most_telling(complaints: Iterable[Complaint]) -> Complaint | None:
     """Return the most specific, then the first of some complaints."""
     return min(
         complaints,
-        key=lambda one: (one.entry.is_general, one.entry.is_wrapper, one.line),
+        key=lambda complaint: (
+            complaint.entry.is_general,
+            complaint.entry.is_wrapper,
+            complaint.line,
+        ),
         default=None,
     )
 
@@ -208,7 +212,9 @@ class LastWords:
         if self._reported == before:
             return []
         changes = ((before, True), (self._reported, False))
-        return [_signal(one, t, is_withdrawn=is_old) for one, is_old in changes if one]
+        return [
+            _signal(complaint, t, is_withdrawn=is_old) for complaint, is_old in changes if complaint
+        ]
 
     def _note_first_failure(
         self, lines: Sequence[bytes], records: Sequence[tuple[int, Record]]
@@ -229,7 +235,9 @@ class LastWords:
         if failure is not None and end - failure <= LINES_AFTER_FAILURE_MAX:
             end = failure + 1
         return most_telling(
-            one for one in self._recent if 0 < end - one.line <= LINES_AFTER_MAX + 1
+            complaint
+            for complaint in self._recent
+            if 0 < end - complaint.line <= LINES_AFTER_MAX + 1
         )
 
     def _read(self, line: str, number: int) -> None:
