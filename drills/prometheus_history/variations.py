@@ -89,6 +89,14 @@ class Variation:
 
     def rows(self) -> Iterator[Row]:
         """Yield each series' labels, and its samples on the grid `site.times`. Call it once."""
+        # A restart that changes no label continues its series.
+        merged: dict[frozenset[tuple[str, str]], Samples] = {}
+        for labels, samples in self._parts():
+            key = frozenset(labels.items())
+            merged[key] = np.fmax(merged[key], samples) if key in merged else samples
+        return ((dict(key), samples) for key, samples in merged.items())
+
+    def _parts(self) -> Iterator[Row]:
         for machine in self.site.machines:
             yield from self._rows_of(self.site, machine, "east")
         if self.twin:
@@ -200,7 +208,7 @@ class Variation:
         if isinstance(history, str):
             is_expected = self.store == "downsampled" and "no raw samples" in history
             return [] if is_expected else [f"refused: {history}"]
-        found = []
+        found = [f"not read: {piece}" for piece in history.unread if self.store != "partial"]
         missed = list(self.site.planted)
         for incident in history.incidents:
             node = _machine_name(str(incident.subject.node))
