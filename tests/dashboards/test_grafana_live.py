@@ -58,6 +58,7 @@ MAY_FIRE = {
     "OutriderAbsent": "before the first scrape",
     "OutriderNoLeader": "the same",
     "OutriderWitnessStalls": "a busy machine",
+    "OutriderBlindNodes": "the witnesses start before the agents",
     "OutriderCollectorFails": "a reading that came late",
     "OutriderBrake": "an operator pauses actions",
     "OutriderNoSpares": "the spare is in use",
