@@ -6,6 +6,7 @@ same time, their tracebacks are read as one that has several exceptions.
 
 import re
 from dataclasses import dataclass, field
+from functools import lru_cache
 from typing import Final, NamedTuple
 
 from outrider.catalogue.libraries import libraries
@@ -67,6 +68,8 @@ _EXCEPTION_IN_LINE: Final = re.compile(
 )
 _OF_LIBRARY: Final = re.compile(r"-packages/|/[Ll]ib/python\d|^<(?!ipython)")
 _PACKAGE: Final = re.compile(r"-packages/(?:[^/]+\.egg/)?(\w+)")
+_RANK_PREFIX: Final = re.compile(r"\[rank\d{1,7}\]: (?=  )")
+_origin_of_prefix: Final = lru_cache(maxsize=1024)(origin)
 _SAME_DIGITS: Final = str.maketrans("123456789", "000000000")
 
 
@@ -156,7 +159,8 @@ def parse_tracebacks(block: bytes, outline: bytes, before: bytes = b"") -> list[
         if number - last_line > LINES_MAX and not opener.search(whole):
             continue
         line = visible_text(last_message(whole)[:_LINE_CHARS_MAX]).rstrip()
-        printer = origin(line)
+        # PyTorch's own prefix is by far the most frequent, and says all that is needed.
+        printer = _origin_of_prefix(tag[0]) if (tag := _RANK_PREFIX.match(line)) else origin(line)
         process = (printer.rank, printer.local_rank, printer.pid)
         reader = by_process.get(process)
         if reader is None or not reader.add(number, line):
@@ -288,6 +292,8 @@ class _Reader:
 
     def _without_prefix(self, line: str) -> str:
         """Return a line without the traceback's prefix, in which a time may differ."""
+        if line.startswith(self._prefix):
+            return line[len(self._prefix) :]
         head = line[: len(self._prefix)].translate(_SAME_DIGITS).rstrip()
         has_prefix = head == self._prefix.translate(_SAME_DIGITS).rstrip()
         return line[len(self._prefix) :] if has_prefix else line
