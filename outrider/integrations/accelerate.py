@@ -52,6 +52,8 @@ def attach(accelerator: Any, *, data: Any = None, steps_done: int = 0, **options
         **options,
     )
     run.loop.framework = True
+    if accelerator.distributed_type.name.startswith("MULTI_"):
+        run.note_ddp()
     run.unsaved.covered += of_hooks.values()
     prefetch = None
     if loader_hooks.can_observe(inner := getattr(data, "base_dataloader", None)):

@@ -463,6 +463,10 @@ class Run:
         """
         return self._restore(range(step + 1), previous=previous)
 
+    def note_ddp(self) -> None:
+        """Note that an integration trains with DDP, but has only the models inside it."""
+        self._state.is_wrapped_in_ddp = True
+
     def open_previous_copies(self) -> io.FileIO | None:
         """Open the agent's copy area of this slot's last attempt; None: there is none."""
         files = self._side.agent_files()

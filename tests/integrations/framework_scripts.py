@@ -7,6 +7,7 @@ import lightning
 import torch
 import transformers
 from accelerate import Accelerator, DataLoaderConfiguration
+from accelerate.state import AcceleratorState
 from accelerate.utils import extract_model_from_parallel
 from lightning.fabric.utilities.distributed import DistributedSamplerWrapper
 from support.forked_attempts import attempt, kill_after_copy
@@ -362,6 +363,25 @@ def train_with_average_in_hook(network, folder, attached, _):
             optimizer.step()
             average.step(model)
     network.record_result([value.tolist() for value in average.values])
+
+
+def train_on_ranks(record, steps):
+    AcceleratorState._reset_state(reset_partial_state=True)  # earlier tests had one process
+    loading = DataLoaderConfiguration(use_stateful_dataloader=True)
+    accelerator = Accelerator(cpu=True, dataloader_config=loading)
+    linear = torch.nn.Linear(1, 1)
+    model, optimizer, loader = accelerator.prepare(
+        linear, torch.optim.Adam(linear.parameters()), torch.utils.data.DataLoader(range(12), 2)
+    )
+    run = with_accelerate.attach(accelerator, data=loader)
+    for batch in loader:
+        accelerator.backward(model(batch[:, None].float()).sum())
+        optimizer.step()
+        record(batch.tolist())
+        if run.next_step == steps:
+            break
+    run.end()
+    accelerator.wait_for_everyone()
 
 
 class Carrying(transformers.Trainer):

@@ -1,5 +1,8 @@
 """Frameworks and samplers: attaching changes no number, and a kill none without a word."""
 
+import functools
+import socket
+
 import pytest
 from support.forked_attempts import attempt
 
@@ -124,6 +127,25 @@ def test_state_that_the_frameworks_own_checkpoint_has_is_kept(scripts, tmp_path,
 def test_batches_that_a_trainer_carries_across_steps_are_named(scripts, tmp_path, reuses):
     _, lines = scripts.run_job(tmp_path, scripts.train_with_subclass, reuses)
     assert any("Carrying uses the tensors in `buffered`" in line for line in lines) == reuses
+
+
+def test_accelerate_continues_its_epoch_on_more_ranks(scripts, tmp_path):
+    from support.forked_attempts import start
+
+    samples = []
+    for number, (world, steps) in enumerate([(1, 2), (2, 99)], 1):
+        with socket.socket() as free:
+            free.bind(("127.0.0.1", 0))
+            group = {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(free.getsockname()[1])}
+        train = functools.partial(scripts.train_on_ranks, steps=steps)
+        ranks = [
+            start(tmp_path, train, number, RANK=str(rank), WORLD_SIZE=str(world), **group)
+            for rank in range(world)
+        ]
+        for status, batches, lines in [wait() for wait in ranks]:
+            assert status == 0, lines
+            samples += [sample for batch in batches for sample in batch]
+    assert sorted(samples) == list(range(12))
 
 
 def test_lightning_goes_on_when_the_end_of_an_epoch_misses_its_batches(scripts, tmp_path):

@@ -134,6 +134,7 @@ class TrainingState:
         outdated: the optimizer has parameters that are not listed yet. The training thread lists
             them at the end of the next step.
         fragments: of each optimizer whose masters are saved in place of the parameters.
+        is_wrapped_in_ddp: a framework has attached the models without their DDP wrappers.
         not_in_snapshot: names in the script's `extra` for which the loaded state had nothing.
     """
 
@@ -187,6 +188,7 @@ class TrainingState:
         #: Large objects in `extra` other than modules: whether `state_dict` returns live tensors.
         self._shares_tensors: dict[str, bool] = {}
         self.fragments: dict[str, list[Fragment]] = {}
+        self.is_wrapped_in_ddp = False
         self.not_in_snapshot: list[str] = []
         self.outdated = False
 
@@ -389,7 +391,11 @@ class TrainingState:
         if any(one.is_partitioned or one.derived() for one in self.optimizers.values()):
             return False
         models = self.given_models.values()
-        return world == 1 or all(sharding.is_data_parallel(model, world) for model in models)
+        return world == 1 or all(
+            sharding.is_data_parallel(model, world)
+            or (self.is_wrapped_in_ddp and not sharding.has_sharded_parameters(model))
+            for model in models
+        )
 
     @property
     def listed_tensors(self) -> Mapping[tuple[str, str], StateDict]:
