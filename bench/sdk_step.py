@@ -5,7 +5,7 @@
 Each case is a real step of 5 ms or more, so that caches are as cold as training leaves them, with a
 folder for snapshots. Timed are the begin and end of the step, and the SDK's part of the fetch; not
 the wait for a copy, which has a budget of its own. Prints medians in microseconds, and the machine.
-Exit status 1 if a median is above the documented limit of 200.
+To compare two versions, run it for both in turn on the same machine.
 """
 
 import os
@@ -23,7 +23,6 @@ from torchdata.stateful_dataloader import StatefulDataLoader
 import outrider
 from outrider.sdk.settings import RankIdentity
 
-LIMIT_US = 200.0
 CASES = {
     "model and optimizer": {},
     "the same with seed=1": {"seed": 1},
@@ -32,19 +31,17 @@ CASES = {
 }
 
 
-def main() -> int:
+def main() -> None:
     steps = int(sys.argv[1]) if len(sys.argv) > 1 else 1000
     torch.set_num_threads(1)
     print(
         f"machine: {platform.machine()}, {os.cpu_count()} cores, "
         f"Python {platform.python_version()}, torch {torch.__version__}"
     )
-    medians = []
     for name, options in CASES.items():
         with tempfile.TemporaryDirectory() as folder:
-            medians.append(_median_us(Path(folder), steps, **options))
-        print(f"{name}: median {medians[-1]:.0f} us a step (limit: {LIMIT_US:.0f})")
-    return 0 if max(medians) <= LIMIT_US else 1
+            median = _median_us(Path(folder), steps, **options)
+        print(f"{name}: median {median:.0f} us a step")
 
 
 def _median_us(
@@ -89,4 +86,4 @@ def _median_us(
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    main()

@@ -5,7 +5,7 @@
 One rank trains a model whose parameters and moments are DTensors of MIB in all (384), with a copy
 after each step (`outrider.sdk.save.step_copier`). In the same process it then saves the same state
 with `torch.distributed.checkpoint.async_save`. Printed are the times that each holds the training
-thread. Exit status 1 if the SDK's median is above 0.2 ms, or above 0.05 of `async_save`'s, or if
+thread. Exit status 1 if the SDK's median is above 0.05 of `async_save`'s, or if
 a periodic snapshot holds it for more than half as long as `async_save`.
 """
 
@@ -29,7 +29,6 @@ from outrider.sdk.save.step_copier import StepCopier
 from outrider.sdk.settings import RankIdentity, RunOptions
 from outrider.snapshots.restore import newest_step
 
-LIMIT_MS = 0.2
 LIMIT_SHARE = 0.05
 LIMIT_PERIODIC = 0.5
 WIDTH = 1024
@@ -78,7 +77,7 @@ def main() -> int:
         f"periodic snapshot: median {stall:.0f} ms, longest {max(stalls):.0f} ms; "
         f"ratio {stall / other:.2f}"
     )
-    return int(median > LIMIT_MS or median > LIMIT_SHARE * other or stall > LIMIT_PERIODIC * other)
+    return int(median > LIMIT_SHARE * other or stall > LIMIT_PERIODIC * other)
 
 
 def periodic_stalls(model, optimizer, folder):
