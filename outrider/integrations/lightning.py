@@ -19,8 +19,9 @@ from outrider.integrations.lightning_checkpoints import CheckpointStates
 from outrider.integrations.lightning_epoch_end import EpochEnd
 from outrider.integrations.trackers import continue_wandb_run
 from outrider.rank_environment import number_of
-from outrider.sdk.attaching import next_identity
+from outrider.sdk import attaching
 from outrider.sdk.log import info, warn_once
+from outrider.sdk.settings import RankIdentity
 from outrider.sdk.state import loader_hooks
 from outrider.sdk.state.passes import OrderOnly
 from outrider.sdk.state.plain_values import FRAMEWORK_PREFIX, FrameworkExtra
@@ -44,7 +45,9 @@ class OutriderCallback(Callback):  # type: ignore[misc]
         self._extra = options.pop("extra", None)
         self._options = options
         # Lightning starts its loggers before it calls any hook.
-        self._undo_wandb_variables = continue_wandb_run(next_identity())
+        earlier = max((run.place.run for run in attaching.runs if not run.not_saved), default=0)
+        identity = RankIdentity.from_environment().of_run(earlier + 1)
+        self._undo_wandb_variables = continue_wandb_run(identity)
         self._states: Any = None
         self._epoch_end: Any = None
         self._ends_late = False

@@ -174,29 +174,35 @@ def _make_run(
     place: RankIdentity | None,
 ) -> Run:
     """Make the run; if the arguments are invalid, one that only watches."""
-    check = resume_trace.check_folder()
     try:
-        place = next_identity() if check or not place else place
+        place = next_identity() if resume_trace.check_folder() or not place else place
         options = replace(options, keep=max(1, options.keep), shards=max(1, options.shards))
         if not 0 <= options.lr_scale < math.inf:
             raise ValueError(f"lr_scale is {options.lr_scale}, and must be 0 or more")
         state = TrainingState(**objects)
         attached = any(value is not None for value in objects.values())
         not_saved = state.why_not_saved() if attached else _NOTHING
-        make: Callable[..., Run] = Run
-        if check and place.run == 1:
-            from outrider.sdk.checked_run import CheckedRun
-
-            make = functools.partial(CheckedRun, check)
-        return make(state, place, options, not_saved=not_saved, peers=dict(peers or {}))
+        return _run_class(place)(
+            state, place, options, not_saved=not_saved, peers=dict(peers or {})
+        )
     except Exception as error:  # a script may attach anything
         reason = " ".join(repr(error).split())[:300]
-        return Run(
+        place = place or RankIdentity()
+        return _run_class(place)(
             TrainingState(**dict.fromkeys(objects)),
-            place or RankIdentity(),
+            place,
             RunOptions(),  # the given options may be the cause of the error
             not_saved=f"what was attached cannot be read: {reason}",
         )
+
+
+def _run_class(place: RankIdentity) -> Callable[..., Run]:
+    """Return what makes the run: under `outrider check-resume`, the first one records its steps."""
+    if (folder := resume_trace.check_folder()) is None or place.run > 1:
+        return Run
+    from outrider.sdk.checked_run import CheckedRun
+
+    return functools.partial(CheckedRun, folder)
 
 
 def _watch_uncaught(run: Run) -> None:

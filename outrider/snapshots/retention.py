@@ -3,12 +3,14 @@
 The ranks remove old snapshots after each periodic one, `outrider snapshots prune` at any time.
 """
 
+import contextlib
 import re
 import shutil
 from pathlib import Path
 from typing import Final
 
 from outrider.snapshots.digest import unseal
+from outrider.snapshots.errors import RestoreError
 from outrider.snapshots.fence import FenceRecord, check_fence, read_fence
 from outrider.snapshots.inventory import SnapshotStatus, list_snapshots
 from outrider.snapshots.layout import (
@@ -60,8 +62,9 @@ def prune(root: Path, job: str, fence: int, *, keep: int, step: int | None = Non
         return
     uploading = next((at for at, folder in folders if (folder / ARCHIVING).exists()), None)
     held = {*before_spikes([one for one in folders if one[0] in sound])}
-    if (rollback := read_rollback(job_folder(root, job))) and not rollback.is_done:
-        held.add(rollback.step)  # the job runs on until it is restarted
+    with contextlib.suppress(RestoreError):  # the next start reports it
+        if (rollback := read_rollback(job_folder(root, job))) and not rollback.is_done:
+            held.add(rollback.step)  # the job runs on until it is restarted
     for at, folder in folders:
         if at < sound[keep - 1] and at != uploading and at not in held:
             (folder / MANIFEST).unlink(missing_ok=True)

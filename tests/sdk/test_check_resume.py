@@ -32,7 +32,10 @@ def train(*faults):
     kind = torch.utils.data.DataLoader if "plain loader" in faults else StatefulDataLoader
     loader = kind(torch.rand(8, 2), 2, shuffle=True)
     extra = None if "average" in faults else average
-    run = outrider.attach(model=model, optimizer=optimizer, data=loader, extra=extra)
+    scale = -1 if "bad option" in faults else 1
+    run = outrider.attach(
+        model=model, optimizer=optimizer, data=loader, extra=extra, lr_scale=scale
+    )
     if "no restore" not in faults:
         run.restore()
     Path("own file").touch()
@@ -161,6 +164,11 @@ def test_a_command_that_cannot_be_tested_gets_one_line(command, arguments, reaso
     status, output = command(*arguments)
     assert (status, output.out) == (2, "")
     assert reason in output.err.splitlines()[-1]
+
+
+def test_a_job_whose_state_is_not_saved_is_stopped_with_the_reason(check, command):
+    status, output = command("train", "bad option")
+    assert status == 2 and "lr_scale is -1" in output.err
 
 
 SCRIPT = """

@@ -158,6 +158,17 @@ def test_a_loader_of_another_library_trains_each_epoch_once(tmp_path, wraps_arou
     assert not any("state_dict" in line for line in lines), lines
 
 
+def test_a_loader_that_claims_another_class_leaves_that_class_alone(tmp_path):
+    class Pretends(OwnLoader):
+        __class__ = torch.utils.data.DataLoader
+
+    def train(record):
+        outrider.attach(model=torch.nn.Linear(1, 1), data=Pretends(False))
+        record(len(iter(torch.utils.data.DataLoader(range(3)))))
+
+    assert attempt(tmp_path, train)[:2] == (0, [3])
+
+
 def test_the_shuffle_buffer_of_a_stream_is_named(tmp_path):
     datasets = pytest.importorskip("datasets")
     stream = datasets.Dataset.from_dict({"n": range(12)}).to_iterable_dataset()

@@ -132,6 +132,13 @@ def test_a_damaged_shard_of_another_rank_is_found_and_ranks_without_ddp_are_refu
     assert sum("all snapshots are damaged" in line for line in lines) == 2, lines
 
 
+def test_all_ranks_refuse_a_rollback_that_rank_0_cannot_read(tmp_path):
+    (tmp_path / "snapshots/job").mkdir(parents=True)
+    (tmp_path / "snapshots/job/ROLLBACK.json").write_text("{")
+    lines = job(tmp_path, 1, "ddp", 2, 1)[3]
+    assert sum("RestoreError: " in line for line in lines) == 2, lines
+
+
 def test_the_weights_of_a_sharded_job_are_exported_as_plain_safetensors(tmp_path, capsys):
     safetensors = pytest.importorskip("safetensors.torch")
     _, last, _, _ = job(tmp_path, 1, "fsdp2", 3, 2)

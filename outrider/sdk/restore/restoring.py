@@ -341,7 +341,7 @@ def agreed_rollback(identity: RankIdentity) -> Rollback | None:
     if identity.slot == 0 or not has_process_group(identity.world):
         try:
             rollback = read_rollback(job_folder(identity.root, identity.job))
-        except SnapshotError:
+        except RestoreError:
             highest([-1, 0, 1], identity.world)
             raise
     step, is_done, has_failed = highest([*(rollback or (-1, 0)), 0], identity.world)

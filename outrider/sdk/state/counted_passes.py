@@ -28,7 +28,8 @@ class CountedPasses:
         self.repeats_epoch = False
         self._saved: Any = None
         _observers[loader] = self
-        _install(loader.__class__)
+        kind: Any = type(loader)  # Accelerate's loaders claim another `__class__`
+        _install(kind)
 
     @staticmethod
     def can_observe(loader: Any) -> bool:

@@ -147,6 +147,7 @@ class LoopState:
         self._resume: Resume | None = None
         self._scheduler_step: int | None = None
         self._is_back = False
+        self._may_be_exact = True
         self._epoch_count: int | None = None
         #: The small objects before the head of the saved epoch ran a second time.
         self._before_head: SmallValues | None = None
@@ -304,7 +305,7 @@ class LoopState:
         end = resume.end
         self._resume = resume
         self._restored = facts
-        self._speaks &= resume.is_exact
+        self._may_be_exact = resume.is_exact
         self._scheduler_step = self._state.scheduler_step()
         self.counted_epoch = end.get("counted_epoch")
         self.orders = end.get("orders", [])
@@ -479,7 +480,7 @@ class LoopState:
 
     def doubt(self, reason: str, *, certain: bool = False) -> None:
         """Say why a resume is not exact, or on which condition it is."""
-        if self._speaks:
+        if self._speaks and (certain or self._may_be_exact):
             how = "is not exact:" if certain else "is exact only if"
             warn_once(reason, f"the resume {how} {reason}")
 

@@ -6,6 +6,7 @@ dictionaries only: no property or method of the script's objects is called.
 """
 
 import collections
+import itertools
 import random
 import sys
 import types
@@ -166,7 +167,9 @@ class _Search:
     def _copies_weights(self, container: Any) -> bool:
         values = dict.values(container) if isinstance(container, dict) else container
         tensor = self._torch.Tensor
-        if not values or not all(issubclass(type(one), tensor) for one in values):
+        if not 0 < len(values) <= _OBJECTS_MAX or not all(
+            issubclass(type(one), tensor) for one in values
+        ):
             return False
         shapes = collections.Counter(one.shape for one in values if not self._is_known(one))
         return any(model and model <= shapes for model in self._shapes)
@@ -203,7 +206,8 @@ def _leaves(value: Any, depth: int) -> Iterator[Any]:
     if issubclass(kind, torch.Tensor) or is_generator(value):
         yield value
     elif depth and issubclass(kind, dict | list | tuple):
-        for inner in list(dict.values(value) if issubclass(kind, dict) else value):
+        items = dict.values(value) if issubclass(kind, dict) else value
+        for inner in list(itertools.islice(items, _OBJECTS_MAX)):
             if type(inner) not in _SCALARS:
                 yield from _leaves(inner, depth - 1)
 
