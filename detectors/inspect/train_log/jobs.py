@@ -6,7 +6,7 @@ id, by folder and by name, until no contradiction is left.
 """
 
 import re
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from itertools import accumulate
@@ -19,12 +19,13 @@ from detectors.inspect.train_log.attempts import LogOutline, outline_log
 
 #: torchrun's `RUN/attempt_0/5/stderr.log`.
 _ATTEMPT_FOLDER: Final = re.compile(r"(?:^|/)attempt_(\d{1,9})/\d+/[^/]+$")
-#: `slurm-7.log`, `job_7/`, and the output files of schedulers: `NAME-4711.out`, `4711_2.err` (a
-#: task of an array), `NAME.o4711`. Ranks and nodes are numbered too, but seldom that high.
+#: `slurm-7_2.log` (a task of an array), `job_7/`, and the output files of schedulers:
+#: `NAME-4711.out`, `NAME.o4711`. Ranks and nodes are numbered too, but seldom that high. In
+#: `4711_2.out`, the last number may be a rank.
 _JOB_ID: Final = re.compile(
     r"(?:^|[-_.])(?:slurm|job(?:_?id)?)[-_]?(?P<named>\d{1,12}(?:_\d{1,7})?)(?![\da-z])"
     r"|(?:^|(?<!rank)(?<!node)(?<!worker)(?<!host)(?<!gpu)(?<!pid)[-_.])"
-    r"(?P<output>[1-9]\d{3,11}(?:_\d{1,7})?)\.(?:out|err)\b"
+    r"(?P<output>[1-9]\d{3,11})(?:_\d{1,7})?\.(?:out|err)\b"
     r"|\.[oe](?P<pbs>[1-9]\d{2,11})$"
 )
 #: What tells the files of one job's processes apart.
@@ -41,7 +42,7 @@ class Attempt(NamedTuple):
 
 
 class JobLogs(NamedTuple):
-    """The attempts of one job, the earliest first."""
+    """The attempts of one job, the earliest first. Its name is its id, or its first file."""
 
     name: str
     attempts: list[Attempt]
@@ -61,10 +62,16 @@ def split_jobs(sources: Sequence[Source], spool: Spool) -> list[JobLogs]:
     """Return the jobs that some logs are of, in the order of their first files."""
     files = [_describe(outline_log(source, spool)) for source in sources]
     has_several_ids = len({file.job_id for file in files} - {None}) > 1
-    jobs: list[list[_File]] = []
-    for group in _group(files, lambda file: file.job_id) if has_several_ids else [files]:
-        jobs += [group] if all(file.job_id for file in group) else _divide(group, depth=0)
-    return [JobLogs(_job_name(job), _attempts(job)) for job in jobs]
+    groups = _group(files, lambda file: file.job_id) if has_several_ids else [files]
+    jobs = [job for group in groups for job in _divide(group, depth=0)]
+    ids = [next((file.job_id for file in job if file.job_id), None) for job in jobs]
+    counts = Counter(ids)
+    return [
+        JobLogs(
+            job_id if job_id and counts[job_id] == 1 else job[0].outline.source.name, _attempts(job)
+        )
+        for job, job_id in zip(jobs, ids, strict=True)
+    ]
 
 
 def _describe(outline: LogOutline) -> _File:
@@ -116,12 +123,6 @@ def _have_a_gap(outlines: list[LogOutline]) -> bool:
         ):
             return True
     return False
-
-
-def _job_name(files: list[_File]) -> str:
-    """Return a job's id, or else the name of its first file."""
-    job_id = next((file.job_id for file in files if file.job_id), None)
-    return job_id or files[0].outline.source.name
 
 
 def _attempts(files: list[_File]) -> list[Attempt]:

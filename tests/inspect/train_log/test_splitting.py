@@ -85,12 +85,23 @@ def test_job_ids_and_days_in_the_text_separate_jobs(tmp_path: Path, first_line: 
     assert [finding["fault"] for finding in findings(tmp_path)] == ["job.app_error", "job.oom"]
 
 
-@pytest.mark.parametrize("name", ["rank-102{}.out", "node-100{}.err", "worker-{}.out", "{}/log"])
+@pytest.mark.parametrize(
+    "name", ["rank-102{}.out", "node-100{}.err", "worker-{}.out", "{}/log", "4711_{}.out"]
+)
 def test_files_of_different_ranks_stay_one_job(tmp_path: Path, name: str) -> None:
     lost_peer = "RuntimeError: Connection closed by peer [10.0.0.1]:4711"
     texts = [traceback(0, NO_MEMORY), traceback(1, lost_peer)]
     write(tmp_path, {name.format(rank): text for rank, text in enumerate(texts)})
     assert scopes(findings(tmp_path), "job") == [("job.oom", None)]
+
+
+def test_tasks_of_an_array_are_jobs_of_their_own(tmp_path: Path) -> None:
+    errors = [KEY_ERROR, NO_MEMORY]
+    write(tmp_path, {f"4711_{n}.out": traceback(0, error) for n, error in enumerate(errors)})
+    assert [Path(job).name for _, job in scopes(findings(tmp_path), "job")] == [
+        "4711_0.out",
+        "4711_1.out",
+    ]
 
 
 def test_launchers_copy_of_a_ranks_output_is_no_other_job(tmp_path: Path) -> None:
