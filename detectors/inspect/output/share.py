@@ -59,7 +59,8 @@ def _sample(answer: Answer) -> Iterator[str]:
 
 def _describe(found: Finding, redactor: Redactor) -> Iterator[str]:
     entry = f", {found.data.message}" if found.data.message else ""
-    yield f"finding: {redactor.redact(found.title)} ({found.fault}{entry})"
+    earlier = f", {found.data.earlier}" if found.data.earlier else ""
+    yield f"finding{earlier}: {redactor.redact(found.title)} ({found.fault}{entry})"
     for number, line in enumerate(found.evidence[:_LINES_SHOWN]):
         text = redactor.redact(line.text[:_LINE_CHARS_MAX])[:TEXT_MAX]
         yield f"{'then:' if number else 'first error:':12} {text}"

@@ -41,6 +41,10 @@ def test_excerpt_has_versions_error_frames_and_ranks() -> None:
     ]
 
 
+def test_finding_of_an_earlier_attempt_says_so() -> None:
+    assert "\nfinding, attempt 1: " in share(LOG + LOG.replace("Refused", "Denied")).stdout
+
+
 def test_unknown_failure_is_shared_too() -> None:
     result = share("step 1 loss 2.0\nstep 2 loss 1.9\nsync of /data/merger failed on gn-04\n")
     assert result.stdout.endswith("does not know: 'sync of <path> failed on <host>'\n")
