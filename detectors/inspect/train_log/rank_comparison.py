@@ -1,7 +1,7 @@
 """Compare how the ranks have failed: all alike, one differently, or one without a word."""
 
 from collections import defaultdict
-from collections.abc import Sequence
+from collections.abc import Sequence, Set
 from dataclasses import replace
 from typing import Final
 
@@ -26,6 +26,8 @@ def compare_ranks(found: Finding, episode: Episode, log: TrainingLog, context: C
         if record.record.rank is not None and record.kind not in EXITS and is_trouble(record):
             firsts.setdefault(record.record.rank, record)
     found = replace(found, failure=replace(found.failure, ranks=tuple(sorted(firsts))))
+    if found.fault == "job.hang" and found.subject.rank is None and found.culprit == "none":
+        return _with_silent_ranks(found, firsts.keys(), log, context)
     if found.fault not in _COMPARED or found.state != "open":
         return found
     if named := episode.of("absent_rank"):
@@ -47,14 +49,29 @@ def compare_ranks(found: Finding, episode: Episode, log: TrainingLog, context: C
         return found
     if len(by_size) == 2 and len(by_size[1]) == 1:
         return _with_suspects(found, by_size[1], "failed in another way than the others", context)
-    silent = sorted(
-        {*context.ranks, *log.ranks, *range(min(max(firsts), 2 * len(firsts)))} - firsts.keys()
-    )
+    silent = _silent_ranks(firsts.keys(), log, context)
     has_own_errors = any(tier(record) for record in firsts.values())
     if not has_own_errors and 0 < len(silent) <= len(firsts) // _MAJORITY_MIN:
         return _with_suspects(found, silent, "reported no error, unlike the others", context)
     is_alike = len(by_size) == 1 and has_own_errors and not silent
     return _with_all_alike(found, f"{len(firsts)} ranks") if is_alike else found
+
+
+def _silent_ranks(reporting: Set[int], log: TrainingLog, context: Context) -> list[int]:
+    """Return the ranks that are known to exist, and have reported no trouble."""
+    below = range(min(max(reporting, default=0), 2 * len(reporting)))
+    return sorted({*context.ranks, *log.ranks, *below} - reporting)
+
+
+def _with_silent_ranks(
+    found: Finding, reporting: Set[int], log: TrainingLog, context: Context
+) -> Finding:
+    """Name the few ranks without a time-out, but blame none: they may have been stopped first."""
+    silent = _silent_ranks(reporting, log, context)
+    if not 0 < len(silent) <= len(reporting) // _MAJORITY_MIN:
+        return found
+    named = _with_suspects(found, silent, "reported no time-out, unlike the others", context)
+    return replace(named, subject=found.subject, next_steps=found.next_steps)
 
 
 def _signature(record: LogRecord) -> tuple[str, ...]:

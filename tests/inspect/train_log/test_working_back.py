@@ -98,3 +98,12 @@ def test_shell_error_after_the_regular_end_explains_the_exit() -> None:
     end = "step 9/9 loss 1.0\nTraining completed\nrun.sh: line 4: --seed: command not found\n"
     found = answer(f"{STEPS}{end}srun: error: n1: task 0: Exited with exit code 127\n")
     assert found["data"]["message"] == "script_line_not_continued"
+
+
+def test_rank_without_a_time_out_is_named_but_not_blamed() -> None:
+    timeout = (
+        "[Rank {}] Watchdog caught collective operation timeout: WorkNCCL(SeqNum=8, "
+        "OpType=ALLREDUCE, Timeout(ms)=600000) ran for 600012 milliseconds before timing out.\n"
+    )
+    found = answer(STEPS + "".join(timeout.format(rank) for rank in (0, 1, 3, 4)))
+    assert "Rank 2 reported no time-out" in found["explanation"] and found["subject"] == {}
