@@ -8,6 +8,7 @@ own error. Findings are looked up by their machine, so the time grows linearly w
 from collections import defaultdict
 from collections.abc import Callable, Iterable
 from dataclasses import replace
+from functools import partial
 from typing import Final
 
 import msgspec
@@ -18,6 +19,7 @@ from detectors.inspect.findings import EVIDENCE_MAX, Finding, finding
 from detectors.inspect.ranking import lower, report
 from outrider.catalogue import RESPONSES
 from outrider.host_names import HostNames
+from outrider.parsers.text.prefixes import seconds_between, stamp
 from outrider.signals import Subject
 
 #: Kinds of files whose findings are about GPUs, ports and machines, and about the job on them.
@@ -54,6 +56,8 @@ _PORT: Final = frozenset(
 #: Names of parts of machines.
 _PART_NAMES: Final = ("node", "uuid", "pci", "gpu", "nic", "mount", "server")
 _UNKNOWN_SITE: Final = Context()
+#: The clocks of two logs may differ by their time zones.
+_APART_SECONDS: Final = 27 * 3600.0
 
 FindingsByKind = dict[str, list[Finding]]
 
@@ -171,7 +175,7 @@ def join(by_kind: FindingsByKind, context: Context = _UNKNOWN_SITE) -> list[Find
     others = [kind for kind in by_kind if kind not in (*_PARTS, *_JOBS)]
     rest = [found for kind in others for found in by_kind[kind]]
     for job in (found for kind in _JOBS for found in by_kind.get(kind, [])):
-        position = parts.find(job, _explains)
+        position = parts.find(job, partial(_explains, context=context))
         if position is None:
             rest.append(job)
         else:
@@ -228,11 +232,13 @@ def _same_part(subject: Subject, other: Subject) -> bool:
     return shared not in ([], ["node"]) and all(mine[key] == others[key] for key in shared)
 
 
-def _explains(part: Finding, job: Finding) -> bool:
+def _explains(part: Finding, job: Finding, context: Context) -> bool:
     """Return whether a fault of a part is the cause of what the job's log reports."""
     part_node = part.subject.node
     job_node = job.subject.node
     if part.state == "resolved" or (part_node and job_node and part_node != job_node):
+        return False
+    if part.data.earlier and _is_long_before(part, job):
         return False
     if part.fault in _SHARED:
         return job.fault in _SHARED[part.fault]
@@ -241,12 +247,29 @@ def _explains(part: Finding, job: Finding) -> bool:
         return part.subject.gpu in (None, job.subject.gpu)
     if _of_job(part) or RESPONSES.index(part.response) < RESPONSES.index("drain"):
         return False
-    if job.fault == "job.app_error":
+    if job.fault == "job.app_error" and not _may_be_of_gpu(part, job, context):
         # A program's error comes from a GPU only if the log names that GPU.
         gpu = part.subject.gpu
         if gpu is None or gpu != job.subject.gpu:
             return False
     return job.fault in _EFFECTS
+
+
+def _is_long_before(part: Finding, job: Finding) -> bool:
+    """Return whether the time stamps put more than a day between a fault and a job's failure."""
+    faults, failures = ([stamp(line.text) for line in found.evidence] for found in (part, job))
+    gaps = [seconds_between(fault, failure) for fault in faults for failure in failures]
+    return min((gap for gap in gaps if gap is not None), default=0.0) > _APART_SECONDS
+
+
+def _may_be_of_gpu(part: Finding, job: Finding, context: Context) -> bool:
+    """Return whether a device's error without a known culprit fits a broken GPU of its machine."""
+    entry = context.messages.named(job.data.message) if job.data.message else None
+    if entry is None or not entry.is_of_device or job.culprit != "none" or part.culprit != "gpu":
+        return False
+    gpus = {part.subject.gpu, job.subject.gpu} - {None}
+    node, job_node = part.subject.node, job.failure.node
+    return len(gpus) < 2 and not (node and job_node and HostNames([node]).find(job_node) is None)
 
 
 def _merge(cause: Finding, effect: Finding, text: str) -> Finding:

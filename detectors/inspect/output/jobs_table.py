@@ -6,6 +6,7 @@ from typing import Final
 
 from detectors.inspect.answer import JobOutcome, is_unhealthy
 from detectors.inspect.findings import strongest_first
+from outrider.host_names import HostNames
 
 _NODES_SHOWN: Final = 10
 
@@ -17,13 +18,26 @@ def jobs_table(jobs: Sequence[JobOutcome]) -> list[str]:
     job_width = max(len(row[0]) for row in rows)
     node_width = max(len(row[1]) for row in rows)
     lines = [f"{job:{job_width}}  {node:{node_width}}  {outcome}" for job, node, outcome in rows]
-    failures = Counter(node for job in jobs for node in job.failed_nodes)
+    failures = _failures_by_node(jobs)
     recurring = [
         f"{node} ({count} jobs)" for node, count in failures.most_common(_NODES_SHOWN) if count > 1
     ]
     if recurring:
         lines.append(f"Nodes in more than one failure: {', '.join(recurring)}")
     return lines
+
+
+def _failures_by_node(jobs: Sequence[JobOutcome]) -> Counter[str]:
+    """Count the failed jobs of each node. torchrun names it with its domain, Slurm without."""
+    names = {node for job in jobs for node in job.failed_nodes}
+    hosts = HostNames()
+    host_of: dict[str, str] = {}
+    for name in sorted(names, key=lambda name: (-len(name), name)):
+        host_of[name] = hosts.find(name) or name
+        hosts.add(host_of[name])
+    return Counter(
+        host for job in jobs for host in dict.fromkeys(host_of[node] for node in job.failed_nodes)
+    )
 
 
 def _shorten(nodes: Sequence[str]) -> str:
@@ -39,6 +53,7 @@ def _outcome(job: JobOutcome) -> str:
         return f"{problem.title} ({problem.fault}, {problem.response})"
     if job.verdict.abstention is not None:
         return f"unknown: {job.verdict.abstention}"
-    if any(found.fault == "job.planned_stop" for found in findings):
-        return "stopped on request"
-    return "finished" if job.has_finished else "no failure in its log"
+    if job.has_finished:
+        return "finished"
+    is_stopped = any(found.fault == "job.planned_stop" for found in findings)
+    return "stopped on request" if is_stopped else "no failure in its log"

@@ -21,11 +21,11 @@ from detectors.inspect.train_log.attempts import LogOutline, outline_log
 _ATTEMPT_FOLDER: Final = re.compile(r"(?:^|/)attempt_(\d{1,9})/\d+/[^/]+$")
 #: `slurm-7_2.log` (a task of an array), `job_7/`, and the output files of schedulers:
 #: `NAME-4711.out`, `NAME.o4711`. Ranks and nodes are numbered too, but seldom that high. In
-#: `4711_2.out`, the last number may be a rank.
+#: `4711_2.out` and submitit's `4711_2_log.out`, the last number may be a rank.
 _JOB_ID: Final = re.compile(
     r"(?:^|[-_.])(?:slurm|job(?:_?id)?)[-_]?(?P<named>\d{1,12}(?:_\d{1,7})?)(?![\da-z])"
     r"|(?:^|(?<!rank)(?<!node)(?<!worker)(?<!host)(?<!gpu)(?<!pid)[-_.])"
-    r"(?P<output>[1-9]\d{3,11})(?:_\d{1,7})?\.(?:out|err)\b"
+    r"(?P<output>[1-9]\d{3,11})(?:_\d{1,7}|(?:_\d{1,7}){1,2}_log)?\.(?:out|err)\b"
     r"|\.[oe](?P<pbs>[1-9]\d{2,11})$"
 )
 #: What tells the files of one job's processes apart.
@@ -42,7 +42,7 @@ class Attempt(NamedTuple):
 
 
 class JobLogs(NamedTuple):
-    """The attempts of one job, the earliest first. Its name is its id, or its first file."""
+    """The attempts of one job, the earliest first. Its name is its id, or one of its files."""
 
     name: str
     attempts: list[Attempt]
@@ -67,11 +67,14 @@ def split_jobs(sources: Sequence[Source], spool: Spool) -> list[JobLogs]:
     ids = [next((file.job_id for file in job if file.job_id), None) for job in jobs]
     counts = Counter(ids)
     return [
-        JobLogs(
-            job_id if job_id and counts[job_id] == 1 else job[0].outline.source.name, _attempts(job)
-        )
+        JobLogs(job_id if job_id and counts[job_id] == 1 else _main_file(job), _attempts(job))
         for job, job_id in zip(jobs, ids, strict=True)
     ]
+
+
+def _main_file(files: list[_File]) -> str:
+    """Return the name of the first file in which a process dies, or else of the first file."""
+    return next((file for file in files if file.outline.deaths), files[0]).outline.source.name
 
 
 def _describe(outline: LogOutline) -> _File:

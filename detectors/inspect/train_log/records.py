@@ -752,19 +752,18 @@ def _thinned(stream: Iterable[LogRecord]) -> Iterator[LogRecord]:
 def _merged(streams: list[list[LogRecord]]) -> list[LogRecord]:
     """Return the records of several files in one order.
 
-    Stamps decide; a record without one stays beside its neighbour. Steps before any stamp come
-    first, since they do not show that the job survived what another file reports.
+    Stamps decide; a record without one stays beside its neighbour. Among records of one time, and
+    before any stamp, steps come first: they do not show that the job survived what another file
+    reports.
     """
-    early: list[LogRecord] = []
-    rest: list[LogRecord] = []
+    keyed: list[tuple[tuple[float, bool], LogRecord]] = []
     for stream in streams:
-        steps = (
-            n for n, event in enumerate(stream, 1) if event.kind == "step" and event.at is None
-        )
-        end = max(steps, default=0)
-        early += stream[:end]
-        rest += stream[end:]
-    return early + sorted(rest, key=lambda event: (event.at is None, event.at or 0.0))
+        last_steps = {event.at: n for n, event in enumerate(stream) if event.kind == "step"}
+        for n, event in enumerate(stream):
+            is_after_steps = n > last_steps.get(event.at, -1)
+            without_time = inf if is_after_steps else -inf
+            keyed.append(((without_time if event.at is None else event.at, is_after_steps), event))
+    return [event for _, event in sorted(keyed, key=lambda pair: pair[0])]
 
 
 def _year_in(source: Source) -> int:

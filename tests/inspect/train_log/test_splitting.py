@@ -71,7 +71,8 @@ def scopes(found: list[dict[str, Any]], key: str) -> list[tuple[str, str | None]
 
 
 @pytest.mark.parametrize(
-    "name", ["slurm-{}.log", "tune-{}.out", "{}.err", "tune.o{}", "job_{}/stderr.txt"]
+    "name",
+    ["slurm-{}.log", "tune-{}.out", "{}.err", "tune.o{}", "job_{}/stderr.txt", "{}_0_log.err"],
 )
 def test_job_id_in_a_name_separates_jobs(tmp_path: Path, name: str) -> None:
     write(tmp_path, {name.format(4711): f"{KEY_ERROR}\n", name.format(4712): f"{NO_MEMORY}\n"})
@@ -128,6 +129,66 @@ def test_table_has_each_outcome_and_the_nodes_that_recur(tmp_path: Path) -> None
     ]
     assert table[5] == "Nodes in more than one failure: gn-7 (2 jobs)"
     assert result.return_value == 1 and result.stdout.count("outrider explain") == 2
+
+
+def test_table_shows_a_job_that_announces_its_end_as_finished(tmp_path: Path) -> None:
+    files = {f"slurm-{n}.out": steps(1, 9, total=9) + "Training finished\n" for n in (1, 2)}
+    assert run(write(tmp_path, files)).stdout.count("-     finished") == 2
+
+
+def test_node_recurs_with_and_without_its_domain(tmp_path: Path) -> None:
+    nodes = ["gn-7", "gn-7.example.org"]
+    files = {
+        f"slurm-{n}.out": traceback(0, KEY_ERROR) + srun_exit(node) for n, node in enumerate(nodes)
+    }
+    assert "failure: gn-7.example.org (2 jobs)" in run(write(tmp_path, files)).stdout
+
+
+def test_job_without_an_id_is_named_by_the_file_with_its_failure(tmp_path: Path) -> None:
+    files = {
+        "a/1/train.log": traceback(0, NO_MEMORY),
+        "b/1/train.log": steps(1, 9),
+        "b/2/train.log": traceback(0, KEY_ERROR),
+    }
+    assert findings(write(tmp_path, files))[-1]["data"]["job"].endswith("b/2/train.log")
+
+
+def test_steps_of_the_same_second_in_another_file_are_no_restart(tmp_path: Path) -> None:
+    errors = [NO_MEMORY, "RuntimeError: Connection closed by peer [10.0.0.1]:4711"]
+    files = {
+        f"node{rank}.log": "".join(
+            f"2026-05-11 08:00:00 {line}\n"
+            for line in (steps(1, 5) + traceback(rank, error)).splitlines()
+        )
+        for rank, error in enumerate(errors)
+    }
+    assert scopes(findings(write(tmp_path, files)), "earlier") == [("job.oom", None)]
+
+
+def kernel_log(day: int, node: str = "gn-1") -> str:
+    """Return a lost GPU, and the boot after it."""
+    lost = "NVRM: Xid (PCI:0000:3b:00): 79, pid=9, name=python, GPU has fallen off the bus."
+    return (
+        f"May {day:2} 01:29:00 {node} kernel: {lost}\n"
+        f"May {day:2} 02:00:00 {node} kernel: Linux version 5.15.0-105-generic (gcc 11.4.0)\n"
+    )
+
+
+@pytest.mark.parametrize(("day", "count"), [(11, 1), (2, 2)])
+def test_fault_of_an_earlier_boot_explains_only_a_failure_of_its_time(
+    tmp_path: Path, day: int, count: int
+) -> None:
+    files = {"job.log": steps(1, 5) + torchrun_exit(1), "kern.log": kernel_log(day)}
+    assert len(findings(write(tmp_path, files))) == count
+
+
+@pytest.mark.parametrize(("node", "count"), [("gn-1", 1), ("gn-2", 2)])
+def test_lost_gpu_explains_a_failed_kernel_on_its_machine(
+    tmp_path: Path, node: str, count: int
+) -> None:
+    failed = traceback(0, "RuntimeError: CUDA error: unspecified launch failure") + srun_exit()
+    files = {"job.log": failed, "kern.log": kernel_log(11, node)}
+    assert len(findings(write(tmp_path, files))) == count
 
 
 def test_job_with_an_unknown_failure_keeps_a_folder_from_being_healthy(tmp_path: Path) -> None:
