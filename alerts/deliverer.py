@@ -30,7 +30,9 @@ from prometheus_client.registry import Collector
 from alerts.audit import delivery_entry
 from alerts.disabled_targets import CircuitBreaker, DisabledTargets
 from alerts.registry import make_senders
+from alerts.schedulers.base import SchedulerSender
 from alerts.schedulers.launcher import RESTART, LauncherRestarts
+from alerts.schedulers.watch import SchedulerWatch
 from alerts.sender import Attempt, Sender
 from detectors.ledger import make_ledger
 from detectors.ledger.protocol import Audit, Ledger, LedgerError, OutboxRow, RowState
@@ -247,7 +249,7 @@ class Deliverer:
         breakers = {name: route.breaker for name, route in self.routes.items()}
         self.disabled_targets = DisabledTargets(self.ledger, breakers)
         self.pause = ActionPause(self.ledger)
-        self.launchers = LauncherRestarts(self.ledger)
+        self.launchers = LauncherRestarts(self.ledger, check=self.settings.spare_check)
         self._in_flight: set[str] = set()
         #: Row whose attempt just ended -> (its attempts before, until when to remember it).
         self._recent: dict[str, tuple[int, float]] = {}
@@ -269,6 +271,11 @@ class Deliverer:
                 await sender.open()
             async with asyncio.TaskGroup() as group:
                 group.create_task(self._keep_lease())
+                for sender in self.senders:
+                    if isinstance(sender, SchedulerSender):
+                        seconds = self.settings.node_reports_seconds
+                        watch = SchedulerWatch(self.ledger, sender.scheduler, seconds)
+                        group.create_task(watch.run(self._may_send))
                 await self._deliver_forever()
         except ExceptionGroup as errors:
             raise errors.exceptions[0] from None
@@ -433,12 +440,15 @@ class Deliverer:
 
     async def _send(self, route: Route, row: OutboxRow) -> Attempt:
         try:
-            if row.type == RESTART:
-                done = await self.launchers.restart(row)
-                if isinstance(done, Attempt):
-                    return done
-                row = done
-            return await route.sender.send(row, time.time())
+            if row.type != RESTART:
+                return await route.sender.send(row, time.time())
+            done = await self.launchers.restart(row)
+            if isinstance(done, Attempt):
+                return done
+            attempt = await route.sender.send(done, time.time())
+            if attempt.reason_code == "no_spare":
+                await self.launchers.wait_for_nodes(row)
+            return attempt
         except LedgerError:
             raise  # not the target's failure
         except Exception as error:  # a bug in one kind of target must not stop the others
@@ -461,7 +471,10 @@ class Deliverer:
             elif row.type == RESTART and isinstance(
                 done := await self.launchers.restart(row), Attempt
             ):
-                await self._mark_accepted(row, done.detail)
+                if done.outcome == "accepted":
+                    await self._mark_accepted(row, done.detail)
+                else:
+                    await self.ledger.mark_dead(row.id, done.reason, done.detail)
             else:
                 await self._mark_dead(row, reason, "no_target")
             return

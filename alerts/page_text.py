@@ -58,7 +58,7 @@ class Page:
     Attributes:
         labels: bounded values; they change only if operators must be notified again.
         links: name -> URL.
-        over: the incident has ended.
+        over: the incident has ended, and its nodes are in service.
     """
 
     title: str
@@ -86,16 +86,17 @@ def incident_page(
     fault = incident.fault
     entry = FAULTS.get(fault)
     names = _names(incident)
-    over = incident.state in ENDED
+    over = is_over(incident)
     subject = subject_text(incident.subject)
     summary = entry.summary if entry else "unknown fault"
-    stands = [] if over else list(incident.standstills.values())
+    stands = [] if incident.state in ENDED else list(incident.standstills.values())
     # A phone shows the first words only.
     job = f"Job {names['job']}, " if names["job"] and not incident.subject.job else ""
     title = f"{'Over: ' if over else ''}{summary} {job}{subject} [{fault}, {incident.state}]"
     parts = [
         *(_one_line(full_text(one)) for one in stands),
         *map(_one_line, _refused_restarts(incident)),
+        _one_line(_still_out_of_service(incident)),
         _one_line(f"What happened: {incident.explanation or 'no explanation recorded'}"),
         _one_line(f"Culprit: {incident.culprit} ({subject}). Response: {incident.response}."),
         _evidence(incident),
@@ -115,6 +116,17 @@ def incident_page(
         links=page_links(settings, known),
         owner=job_owner(names["job"], settings),
     )
+
+
+def is_over(incident: IncidentView) -> bool:
+    """Return whether an incident needs no one any more: a broken node does until its release."""
+    return incident.state in ENDED and not incident.out_of_service
+
+
+def _still_out_of_service(incident: IncidentView) -> str:
+    if incident.state not in ENDED or not incident.out_of_service:
+        return ""
+    return f"No job waits for this, but still out of service: {', '.join(incident.out_of_service)}."
 
 
 def _redacted(text: str, redactor: Redactor) -> str:

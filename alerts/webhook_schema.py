@@ -8,7 +8,7 @@ from typing import Annotated, Final, Literal
 import msgspec
 
 from outrider.incidents import Replace, Resume
-from outrider.protocol.wire import JsonObject
+from outrider.protocol.wire import JsonObject, Placement
 from outrider.signals import Subject
 
 WebhookType = Literal[
@@ -38,6 +38,8 @@ class Data(msgspec.Struct, frozen=True, kw_only=True):
     - `replace`: slots that move to another node; ranks keep their slots.
     - `slots`: the node of each slot in the next attempt, in rank order. Null: the scheduler
       chooses. Empty: unknown.
+    - `placement`: its `avoided` and `suspects` are nodes that the job leaves although they are not
+      quarantined. The rest is for the launchers of `outrider run`.
     - `fence`: only grows. Drop a message with a lower fence than the highest one seen for the
       same job or node.
     - `dry_run`: if true, change nothing.
@@ -62,6 +64,17 @@ class Data(msgspec.Struct, frozen=True, kw_only=True):
     replace: tuple[Replace, ...] = ()
     slots: tuple[str | None, ...] = ()
     resume: Resume | None = None
+    placement: Placement | None = None
+
+    def suspects(self) -> set[str]:
+        """Return the nodes that the job should run on only if it gets no others."""
+        return set(self.placement.suspects) if self.placement is not None else set()
+
+    def faulty_nodes(self) -> set[str]:
+        """Return the nodes that the job leaves because they are broken."""
+        placement = self.placement or Placement()
+        left = {move.from_ for move in self.replace}
+        return left.difference(placement.avoided, placement.suspects)
 
 
 class Message(msgspec.Struct, frozen=True, kw_only=True):

@@ -12,11 +12,11 @@ import zlib
 from collections.abc import Iterable
 from dataclasses import dataclass, field, replace
 from enum import StrEnum
-from typing import Annotated, Final, Literal
+from typing import Annotated, Final, Literal, TypeVar
 
 import msgspec
 
-from outrider.protocol.wire import ReplayPlan
+from outrider.protocol.wire import Placement, ReplayPlan
 from outrider.signals import KINDS, Subject
 
 Effect = Literal["confirm", "veto", "neutral"]
@@ -28,6 +28,8 @@ StopKind = Literal["quiet", "hang", "failed", "dead", "stopped", "cancelled", "f
 
 #: `Standstill.reason_code` of a job whose restart is under way: no one has to do anything.
 RESTARTING = "restarting"
+#: `Standstill.reason_code` of a job that waits for a file system that hangs.
+STORAGE_HANGS = "storage"
 #: Evidence layers in the order in which they are listed.
 LAYERS = ("hardware", "communication", "application", "operator")
 #: Evidence kept with an incident.
@@ -204,6 +206,8 @@ class IncidentDetails(FaultDetails, kw_only=True, omit_defaults=True):
         approval: what an approval came to, where it did not release the actions.
         results: action -> outcome of the newest one.
         acknowledged, false_alarm: who said so.
+        released: those of its nodes that were returned to service since it began.
+        outage: the incident with which its job's outage began; that one has the alert.
         unconfirmed: why the last count of its votes did not confirm it.
         explained_by: the rule of `detectors.core.causality` by which it was merged into its cause.
         explains: fault class that was merged into it -> by which rule.
@@ -215,6 +219,8 @@ class IncidentDetails(FaultDetails, kw_only=True, omit_defaults=True):
     results: dict[str, str] | None = None
     acknowledged: str | None = None
     false_alarm: str | None = None
+    released: list[str] | None = None
+    outage: str | None = None
     unconfirmed: str | None = None
     explained_by: str | None = None
     explains: dict[str, str] | None = None
@@ -287,12 +293,51 @@ class JobStop(msgspec.Struct, frozen=True, kw_only=True):
             launcher, which may be for a restart; `cancelled`: on purpose; `finished`: well.
         seconds: for how long.
         step_seconds: its usual step; 0: unknown.
+        ranks_left: of a job that ends, how many ranks have not exited yet; None: unknown.
     """
 
     kind: StopKind
     incarnation: str
     seconds: float
     step_seconds: float = 0.0
+    ranks_left: int | None = None
+
+
+class Lifecycle(StrEnum):
+    """The state of a job, as its controller derives it. docs/explanation/job-states.md has all."""
+
+    QUEUED = "queued"
+    STARTING = "starting"
+    TRAINING = "training"
+    STALLED = "stalled"
+    SAVING = "saving"
+    RECOVERING = "recovering"
+    WAITING = "waiting"
+    SUSPENDED = "suspended"
+    FINISHING = "finishing"
+    FINISHED = "finished"
+    FAILED = "failed"
+
+
+class JobCondition(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """The state of one attempt of a job, with its reason and its time limit.
+
+    Attributes:
+        launch: the scheduler's id of the submission; empty: unknown.
+        reason_code: why it is in this state, in one word; `why`: the same as a sentence.
+        advice: the command that helps; empty: none is needed.
+        since: when it last trained, or started; `until`: the end of this state's time limit, None:
+            it has none. Seconds; on the leader's clock in the council, since 1970 in answers.
+    """
+
+    state: Lifecycle
+    launch: str = ""
+    attempt: int = 1
+    reason_code: str = ""
+    why: str = ""
+    advice: str = ""
+    since: float = 0.0
+    until: float | None = None
 
 
 class Standstill(msgspec.Struct, frozen=True, kw_only=True):
@@ -303,6 +348,7 @@ class Standstill(msgspec.Struct, frozen=True, kw_only=True):
         reason_code: why it is not back, in one word; `why`: the same as a sentence.
         advice: the command that helps; empty: none is needed.
         incident: the confirmed incident that carries it; empty: none yet.
+        state, until: as in `JobCondition`; empty and None from an earlier release.
     """
 
     job: str
@@ -313,6 +359,17 @@ class Standstill(msgspec.Struct, frozen=True, kw_only=True):
     why: str
     advice: str = ""
     incident: str = ""
+    state: str = ""
+    until: float | None = None
+
+
+_Timed = TypeVar("_Timed", JobCondition, Standstill)
+
+
+def shifted(state: _Timed, seconds: float) -> _Timed:
+    """Return a job's state with its times on a clock that is `seconds` ahead."""
+    until = state.until and round(state.until + seconds, 3)
+    return msgspec.structs.replace(state, since=round(state.since + seconds, 3), until=until)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -447,6 +504,7 @@ class RestartTarget(msgspec.Struct, frozen=True, kw_only=True):
         launch: the submission that it belongs to; None: unknown.
         user: number of the user that the job runs as; None: unknown.
         replay: the steps that the next attempt runs again, or skips.
+        placement: the rest of the decision.
     """
 
     job: str
@@ -456,6 +514,7 @@ class RestartTarget(msgspec.Struct, frozen=True, kw_only=True):
     replace: tuple[Replace, ...] = ()
     resume: Resume = Resume()
     replay: ReplayPlan | msgspec.UnsetType = msgspec.UNSET
+    placement: Placement | msgspec.UnsetType = msgspec.UNSET
 
 
 class PageTarget(msgspec.Struct, frozen=True, kw_only=True):
@@ -727,6 +786,16 @@ def taken_out(incident: Incident) -> list[str]:
     return incident.nodes if incident.culprit in OF_A_MACHINE else []
 
 
+def not_released(incident: Incident, nodes: Iterable[str]) -> list[str]:
+    """Return those of an incident's nodes that were not returned to service since it began."""
+    return [node for node in nodes if node not in (incident.details.released or ())]
+
+
+def still_faulty(incident: Incident) -> list[str]:
+    """Return the machines that an incident takes out of service, and that were not released."""
+    return not_released(incident, taken_out(incident))
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ProbeRequest:
     """Ask the agents of `probers` to probe `node` over UDP."""
@@ -768,7 +837,8 @@ class OperatorEvent:
             `resume`: stop and start all actions. `release`: a node taken out of service may be used
             again. `false_alarm`: close the incident and count it as wrong. `reset_brake`: release
             the mass-failure brake. `maintenance_on`, `maintenance_off`: of a node or a job.
-            `restart`: snapshot and restart a job.
+            `restart`: snapshot and restart a job. `move`: the same, without `node`. `save`: take a
+            snapshot of a job.
         target: an incident's id, a node or a job; empty for everything.
     """
 
@@ -779,6 +849,8 @@ class OperatorEvent:
         "resume",
         "release",
         "restart",
+        "move",
+        "save",
         "false_alarm",
         "reset_brake",
         "maintenance_on",
@@ -787,6 +859,7 @@ class OperatorEvent:
     target: str = ""
     who: str = ""
     reason: str = ""
+    node: str = ""
 
 
 Decision = (

@@ -90,6 +90,7 @@ MOVED: Final = {
     "detectors.inspect.report_machines": "detectors.inspect.reports.machines",
     "detectors.inspect.train_log.last_words": "detectors.inspect.train_log.trailing_errors",
     "detectors.inspect.train_log.setbacks": "detectors.inspect.train_log.loss_regressions",
+    "detectors.core.standstills": "detectors.core.outages",
     "drills.cluster": "drills.harness",
     "drills.drill.slurm": "drills.harness.training.slurm_scheduler",
     "drills.drill.campaign.cluster": "drills.harness.training.campaign_cluster",

@@ -796,9 +796,11 @@ class ProcessExitPayload(Payload):
     Attributes:
         reason: what the scheduler or launcher says.
         asked_to_stop: it had received SIGTERM: schedulers kill what has not ended some time later.
+        error: the exception with which its output ends, as its launcher has read it.
     """
 
     reason: str | None = None
+    error: str | None = None
     asked_to_stop: Flag = None
 
 

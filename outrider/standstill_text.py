@@ -2,7 +2,7 @@
 
 from datetime import UTC, datetime
 
-from outrider.incidents import NEEDS_APPROVAL, OBSERVED, Standstill
+from outrider.incidents import NEEDS_APPROVAL, OBSERVED, JobCondition, Standstill
 from outrider.shell_commands import outrider_command
 
 
@@ -48,4 +48,14 @@ def headline(standstill: Standstill) -> str:
 def full_text(standstill: Standstill) -> str:
     """Return the headline, why nothing happens, and what helps."""
     advice = f" To bring it back: {standstill.advice}." if standstill.advice else ""
-    return f"{headline(standstill)} {standstill.why}.{advice}"
+    state = f" {_state_text(standstill.state, standstill.until)}" if standstill.state else ""
+    return f"{headline(standstill)} {standstill.why}.{advice}{state}"
+
+
+def condition_text(condition: JobCondition) -> str:
+    """Return why a job that is not down does not simply train, and for how long that may last."""
+    return f"{condition.why}. {_state_text(condition.state, condition.until)}"
+
+
+def _state_text(state: str, until: float | None) -> str:
+    return f"State: {state}{f', at most until {utc_text(until)}' if until else ''}."

@@ -35,6 +35,8 @@ class SiteTimeouts:
         lost_seconds: silence after which it is lost.
         hang_seconds: time without a step after which the job is restarted.
         snapshot_seconds: time that an emergency snapshot may take.
+        wait_seconds: how long a job keeps its allocation while it waits for a node.
+        node_failure_seconds: period of the job's failure record.
     """
 
     acts: bool
@@ -43,6 +45,8 @@ class SiteTimeouts:
     lost_seconds: float
     hang_seconds: float
     snapshot_seconds: float
+    wait_seconds: float | None = None
+    node_failure_seconds: float | None = None
 
 
 def site_warnings(site: SiteTimeouts) -> Iterator[str]:

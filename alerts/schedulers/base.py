@@ -6,22 +6,22 @@ changes nothing, and one that was already carried out succeeds. The contract tes
 `tests/alerts/test_schedulers.py` apply to every scheduler.
 """
 
-import asyncio
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
-from typing import Final, Literal, Protocol
+from typing import Final, Literal, Protocol, runtime_checkable
 
 import msgspec
 
+from alerts.schedulers.spare_check import refuse_unfit_spares
 from alerts.sender import Attempt
 from alerts.webhook_schema import Data, Message, read_message
+from detectors.core.scheduler_view import ScheduledJob
 from detectors.ledger.protocol import OutboxRow
 from outrider.config.alerts import SpareCheck
 from outrider.errors import InputError
 from outrider.incidents import ResultDetail
 from outrider.protocol.wire import UNREADABLE
-from outrider.system.site_commands import fill, run_command, unsafe_value
 
 #: Webhook types that a scheduler handles.
 TYPES: Final = (
@@ -81,6 +81,7 @@ class NodeState:
     Attributes:
         in_service: it accepts new work.
         ours: it is out of service because of Outrider.
+        drained: someone has asked that it gets no new work; it is not only down or reserved.
     """
 
     node: str
@@ -89,6 +90,7 @@ class NodeState:
     busy: bool
     ours: bool
     reason: str
+    drained: bool = False
 
 
 class Scheduler(Protocol):
@@ -132,6 +134,15 @@ class Scheduler(Protocol):
         ...
 
 
+@runtime_checkable
+class JobReader(Protocol):
+    """A scheduler that can also say what has become of a job. This is optional."""
+
+    async def job(self, name: str, launch: str) -> ScheduledJob | None:
+        """Return the state of a submission; None: the job is not one of this scheduler's."""
+        ...
+
+
 class SchedulerSender:
     """One scheduler behind the deliverer. Checks spares before a restart uses them."""
 
@@ -156,9 +167,10 @@ class SchedulerSender:
         except UNREADABLE as error:
             reason = f"invalid webhook body: {error}"
             return Attempt(outcome="refused", reason=reason, reason_code="strange_order")
+        is_restart = message.type == "job.restart.requested"
+        if is_restart and (refusal := await refuse_unfit_spares(self._check, message.data)):
+            return refusal
         try:
-            if message.type == "job.restart.requested":
-                await self._check_spares(message.data)
             done = await carry_out(self.scheduler, message)
         except SchedulerError as error:
             return Attempt(
@@ -176,32 +188,6 @@ class SchedulerSender:
             reason_code=done.status,
             detail=msgspec.structs.replace(done.detail, result=done.status),
         )
-
-    async def _check_spares(self, order: Data) -> None:
-        """Run the site's health check on each spare that the restart would use.
-
-        Raises:
-            SchedulerError: a spare failed. The row becomes a dead letter, and the leader is
-                informed that the restart failed.
-        """
-        command = self._check.command
-        if not command:
-            return
-        if (reason := unsafe_value(command, {"job": order.job or ""})) is not None:
-            raise SchedulerError(reason, "unsafe_name", again=False)  # the spare is not at fault
-        spares = sorted({item.to for item in order.replace if item.to})
-        failures = await asyncio.gather(*(self._check_spare(node, order) for node in spares))
-        unfit = [
-            f"{node}: {why}" for node, why in zip(spares, failures, strict=True) if why is not None
-        ]
-        if unfit:
-            reason = f"spare failed its check: {'; '.join(unfit)}"
-            raise SchedulerError(reason, "spare_unfit", again=False)
-
-    async def _check_spare(self, node: str, order: Data) -> str | None:
-        """Return why a spare failed its check; None if it passed."""
-        words = fill(self._check.command, {"node": node, "job": order.job or ""})
-        return (await run_command(words, self._check.timeout_seconds)).failure
 
 
 async def carry_out(scheduler: Scheduler, message: Message) -> Done:

@@ -2,13 +2,15 @@
 
 import asyncio
 import contextlib
+import json
 import time
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterable
 from datetime import UTC, datetime
 from typing import Final
 
 from alerts.schedulers.base import SchedulerError
 from alerts.schedulers.kube_api import Conflict, KubeApi, Missing
+from alerts.schedulers.kube_identity import has_launch, is_uid
 from alerts.schedulers.kube_objects import Owner, Owners
 from alerts.schedulers.kube_owners import (
     SUSPENDABLE,
@@ -18,6 +20,7 @@ from alerts.schedulers.kube_owners import (
     why_not_admitted,
     why_waiting,
 )
+from detectors.core.scheduler_view import ScheduledJob
 from outrider.protocol.wire import JsonObject
 
 #: How long pods may take to end, seconds; then the call fails and the next attempt continues.
@@ -44,6 +47,26 @@ class JobPods:
         """Return the pods of a job, also those that have ended."""
         path = f"/api/v1/namespaces/{namespace}/pods"
         return (await self._api.list(path, labelSelector=f"{self._label}={job}"))[0]
+
+    async def find(
+        self, namespaces: Iterable[str], job: str, launch: str
+    ) -> tuple[Owner, list[JsonObject]] | None:
+        """Return the owner of a submission and its pods; None: there is no such owner."""
+        for namespace in namespaces:
+            pods = await self.list_all(namespace, job)
+            if is_uid(launch):
+                pods = [pod for pod in pods if has_launch(pod, launch)]
+            if pods and (chain := await self._owners.chain(pods[0])):
+                return chain[-1], pods
+            for kind in SUSPENDABLE:  # a suspended job has no pods
+                for owner in await self.list_owners(kind, namespace):
+                    if owner.uid == launch or (not is_uid(launch) and self._labels(owner, job)):
+                        return owner, []
+        return None
+
+    def _labels(self, owner: Owner, job: str) -> bool:
+        """Return whether an owner gives its pods the label of a job, at whatever depth."""
+        return json.dumps({self._label: job})[1:-1] in json.dumps(owner.body.get("spec"))
 
     async def end(self, pods: list[JsonObject], lost: set[str]) -> None:
         """End every pod that can be ended, then raise the first error."""
@@ -203,6 +226,25 @@ class JobPods:
             is_new = error.code == "refused" and "uid" in error.reason
             if not is_new and (error.code != "unauthorised" or pod["metadata"].get("finalizers")):
                 raise
+
+
+def scheduled_job(owner: Owner, pods: list[JsonObject]) -> ScheduledJob:
+    """Return the state of a job from its owner and its pods (pure)."""
+    if owner.body["metadata"].get("deletionTimestamp"):
+        return ScheduledJob(state="cancelled")
+    if (ended := why_ended(owner.body)) is not None:
+        has_failed, words = ended
+        if words.startswith("DeadlineExceeded"):
+            return ScheduledJob(state="cancelled", reason=words)
+        return ScheduledJob(state="gone" if has_failed else "completed", reason=words)
+    if is_suspended(owner.body):
+        is_ours = SUSPENDED in (owner.body["metadata"].get("labels") or {})
+        return ScheduledJob(state="pending" if is_ours else "suspended")
+    live = [pod for pod in pods if _phase(pod) not in ("Succeeded", "Failed")]
+    if reason := next(filter(None, map(why_waiting, live)), ""):
+        runs = any(_phase(pod) == "Running" for pod in live)
+        return ScheduledJob(state="partial" if runs else "pending", reason=reason)
+    return ScheduledJob(state="running")
 
 
 def _phase(pod: JsonObject) -> str:

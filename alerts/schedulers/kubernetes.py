@@ -43,10 +43,11 @@ from alerts.schedulers.kube_objects import (
     write_map,
 )
 from alerts.schedulers.kube_owners import SUSPENDABLE, way_to_restart, why_ended
-from alerts.schedulers.kube_pods import SUSPENDED, JobPods
+from alerts.schedulers.kube_pods import SUSPENDED, JobPods, scheduled_job
 from alerts.schedulers.kueue import Kueue, workload_state
 from alerts.schedulers.ranks import nodes_before
 from alerts.webhook_schema import Data
+from detectors.core.scheduler_view import ScheduledJob
 from outrider.config.targets import KubernetesTarget
 from outrider.incidents import ResultDetail
 from outrider.protocol.wire import JsonObject
@@ -63,6 +64,8 @@ CORDONED: Final = "outrider.dev/cordoned-before"
 PODS: Final = "outrider.dev/pods"
 #: Value of a label. Source: Kubernetes, "Labels and Selectors", syntax and character set.
 LABEL_VALUE: Final = re.compile(r"[A-Za-z0-9]([A-Za-z0-9_.-]{0,61}[A-Za-z0-9])?")
+#: Submissions that are remembered as found.
+SEEN_MAX: Final = 4096
 
 
 @dataclass(frozen=True, slots=True)
@@ -77,13 +80,15 @@ class EndingAttempt:
 class KubernetesScheduler:
     """See `alerts.schedulers.base.Scheduler`."""
 
-    def __init__(self, target: KubernetesTarget) -> None:
+    def __init__(self, target: KubernetesTarget, api: KubeApi | None = None) -> None:
         self.name = target.name
         self._target = target
-        self._api = KubeApi(target)
+        self._api = api or KubeApi(target)
         self._owners = Owners(self._api)
         self._kueue = Kueue(self._api, self._owners, target.job_label)
         self._job_pods = JobPods(self._api, self._owners, target.job_label)
+        #: Submissions that were found here. One of these that is not found has been deleted.
+        self._seen: dict[tuple[str, str], None] = {}
 
     async def open(self) -> None:
         await self._api.open()
@@ -106,6 +111,20 @@ class KubernetesScheduler:
         # Those who cordoned it first (an operator, NVSentinel) may be repairing it themselves.
         ours = state.ours and CORDONED not in node["metadata"]["annotations"]
         return replace(state, ours=ours, busy=any(map(_is_workload, pods)))
+
+    async def job(self, name: str, launch: str) -> ScheduledJob | None:
+        if not LABEL_VALUE.fullmatch(name):
+            return None
+        found = await self._job_pods.find(self._target.namespaces, name, launch)
+        if found is None:
+            return ScheduledJob(state="cancelled") if (name, launch) in self._seen else None
+        self._note_seen(name, launch)
+        return scheduled_job(*found)
+
+    def _note_seen(self, job: str, launch: str) -> None:
+        self._seen[job, launch] = None
+        if len(self._seen) > SEEN_MAX:
+            del self._seen[next(iter(self._seen))]
 
     async def quarantine(self, order: Data) -> Done:
         effect = "NoExecute" if self._target.no_execute else "NoSchedule"
@@ -157,6 +176,7 @@ class KubernetesScheduler:
         if isinstance(found, Done):
             return found
         chain, workload = found
+        self._note_seen(job, order.launch or "")
         if is_later_job(chain, order, has_pods=bool(pods)):
             return submitted_again
         owner = chain[-1]
@@ -171,8 +191,27 @@ class KubernetesScheduler:
                     owner, workload, job, read_number(owner.annotations, PODS, 1)
                 )
             return ending
-        lost = {item.from_ for item in order.replace}
-        await self._cordon(order, lost - {item.to for item in order.replace})
+        left = order.suspects().union(item.from_ for item in order.replace)
+        left -= {item.to for item in order.replace}
+        cordoned = await self._cordon(order, left)
+        try:
+            return await self._replace_pods(order, owner, workload, way, pods, ending)
+        finally:  # a healthy node was cordoned only so that the new pods go elsewhere
+            for name in sorted(cordoned - order.faulty_nodes()):
+                await self.release(msgspec.structs.replace(order, node=name))
+
+    async def _replace_pods(
+        self,
+        order: Data,
+        owner: Owner,
+        workload: Owner | None,
+        way: str,
+        pods: list[JsonObject],
+        ending: EndingAttempt,
+    ) -> Done:
+        """End the pods of an attempt, and watch those of the next one start."""
+        job = order_job(order)
+        lost = order.faulty_nodes()
         if self._target.rank_map:
             data = map_data(job, ending.attempt + 1, order.fence, order)
             await write_map(self._api, owner, job, data)
@@ -254,8 +293,9 @@ class KubernetesScheduler:
         patch = {"status": {"conditions": [condition]}}
         await self._api.patch_status(f"/api/v1/nodes/{node}", patch)
 
-    async def _cordon(self, order: Data, names: set[str]) -> None:
-        """Take out the nodes that the job leaves, where they are still in service."""
+    async def _cordon(self, order: Data, names: set[str]) -> set[str]:
+        """Take out those nodes that the job leaves which are still in service, and return them."""
+        cordoned = set()
         for name in sorted(names):
             try:
                 node = await self._api.get(f"/api/v1/nodes/{name}")
@@ -263,6 +303,8 @@ class KubernetesScheduler:
                 continue
             if _node_state(node).in_service:
                 await self._take_out(msgspec.structs.replace(order, node=name), "NoSchedule")
+                cordoned.add(name)
+        return cordoned
 
     # Jobs
 
@@ -512,6 +554,7 @@ def _node_state(node: JsonObject) -> NodeState:
         busy=False,
         ours=FENCE in annotations,
         reason=str(annotations.get(REASON, "")),
+        drained=bool(node["spec"].get("unschedulable")),
     )
 
 

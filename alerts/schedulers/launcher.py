@@ -3,7 +3,7 @@
 This is faster than any scheduler: the allocation stays, and ranks start from warm processes. So it
 comes first. The schedulers get the order where a job has no launcher, no node is left in its
 allocation, the node of its batch script is lost, or the launchers do not start the next attempt in
-time.
+time. If no scheduler has a node either, the launchers end the attempt and wait for one.
 """
 
 import time
@@ -12,11 +12,13 @@ from typing import Final
 
 import msgspec
 
+from alerts.schedulers.spare_check import refuse_unfit_spares
 from alerts.sender import Attempt
 from alerts.webhook_schema import Data, read_message
 from detectors.ledger.protocol import Ledger, OrderTo, OutboxRow
+from outrider.config.alerts import SpareCheck
 from outrider.incidents import ResultDetail
-from outrider.protocol.wire import UNREADABLE, Order
+from outrider.protocol.wire import UNREADABLE, Order, Placement
 from outrider.rank_environment import start_of_attempt
 from outrider.signals import JobPayload, validate
 
@@ -24,6 +26,9 @@ RESTART: Final = "job.restart.requested"
 #: How long the next attempt is waited for, seconds. Killed ranks end within milliseconds, unless
 #: the kernel holds them in a call; such a node is left out after 10 s.
 START_SECONDS: Final = 15.0
+#: How much longer if the ranks still train, and first save their last step: the launchers' default
+#: for `--shutdown-timeout`, seconds.
+SAVE_SECONDS: Final = 30.0
 #: Nodes that get the order: any launcher passes it to the one that coordinates.
 NODES_MAX: Final = 8
 
@@ -34,9 +39,13 @@ class LauncherRestarts:
     Args:
         ledger: knows the jobs, and takes orders for agents.
         start_seconds: how long the next attempt is waited for.
+        check: the site's check of spares.
     """
 
-    def __init__(self, ledger: Ledger, start_seconds: float = START_SECONDS) -> None:
+    def __init__(
+        self, ledger: Ledger, start_seconds: float = START_SECONDS, check: SpareCheck | None = None
+    ) -> None:
+        self._check = check or SpareCheck()
         self._ledger = ledger
         self._start_seconds = start_seconds
 
@@ -48,19 +57,21 @@ class LauncherRestarts:
             return row  # the sender says what is wrong
         order = message.data
         known = await self._next_attempt(order, None)
-        lost = tuple(dict.fromkeys(item.from_ for item in order.replace))
         if known is None or order.attempt is None or not known.launcher:
             return row
         # Schedulers count the starts of the allocation, not the attempts within.
         data = msgspec.structs.replace(order, attempt=start_of_attempt(order.attempt))
         body = msgspec.json.encode(msgspec.structs.replace(message, data=data)).decode()
         for_scheduler = msgspec.structs.replace(row, body=body)
-        if order.launch not in (None, known.launch) or not known.can_lose(lost):
+        if order.launch not in (None, known.launch) or not known.can_replace(order):
             return for_scheduler
-        if not known.is_after(order.attempt, lost):
-            await self._ledger.put_orders(_orders(row, order, known, lost))
-            deadline = time.monotonic() + self._start_seconds
-            while not known.is_after(order.attempt, lost):
+        if not known.is_after(order):
+            if refusal := await refuse_unfit_spares(self._check, order):
+                return refusal
+            await self._ledger.put_orders(_orders(row, order, known))
+            is_graceful = order.placement is not None and order.placement.graceful
+            deadline = time.monotonic() + self._start_seconds + (SAVE_SECONDS if is_graceful else 0)
+            while not known.is_after(order):
                 left = deadline - time.monotonic()
                 if left <= 0:
                     return for_scheduler
@@ -72,6 +83,17 @@ class LauncherRestarts:
             reason_code="done",
             detail=ResultDetail(result="done", attempt=known.attempt, nodes=known.nodes),
         )
+
+    async def wait_for_nodes(self, row: OutboxRow) -> None:
+        """Pass on an order for which no node is free: its launchers must not start on the old ones.
+
+        A job that still trains is left alone.
+        """
+        order = read_message(row.body).data
+        known = await self._next_attempt(order, None)
+        is_failed = order.placement is not None and not order.placement.graceful
+        if is_failed and known and known.launcher and order.launch in (None, known.launch):
+            await self._ledger.put_orders(_orders(row, order, known))
 
     async def _next_attempt(self, order: Data, known: "KnownJob | None") -> "KnownJob | None":
         """Return what the ledger says of the order's job since `known`."""
@@ -89,6 +111,7 @@ class LauncherRestarts:
                     batch_host=payload.batch_host,
                     launcher=payload.launcher,
                     launch=payload.launch,
+                    fence=payload.fence,
                 )
         return None
 
@@ -104,18 +127,30 @@ class KnownJob:
     batch_host: str
     launcher: bool
     launch: str | None
+    fence: int = 0
 
-    def can_lose(self, lost: tuple[str, ...]) -> bool:
-        """Return whether the allocation outlives these nodes, and has a spare for each."""
-        needed = len(set(lost) & set(self.nodes))
-        return self.batch_host not in lost and needed <= len(set(self.spares) - set(lost))
+    def can_replace(self, order: Data) -> bool:
+        """Return whether the allocation outlives an order's faulty nodes, and has their spares."""
+        left = set(_left_nodes(order))
+        placement = order.placement or Placement()
+        if self.batch_host in order.faulty_nodes():
+            return False
+        spares = set(self.spares).difference(left, placement.avoided)
+        return len(left & set(self.nodes)) <= len(spares)
 
-    def is_after(self, attempt: int, lost: tuple[str, ...]) -> bool:
-        """Return whether a later attempt runs, without the lost nodes."""
-        return self.attempt > attempt and not set(lost) & set(self.nodes)
+    def is_after(self, order: Data) -> bool:
+        """Return whether a later attempt runs, without the nodes that the order leaves."""
+        fence = order.placement.attempt_fence if order.placement is not None else 0
+        is_later = self.attempt > (order.attempt or 0) or 0 < fence < self.fence
+        return is_later and not set(_left_nodes(order)) & set(self.nodes)
 
 
-def _orders(row: OutboxRow, order: Data, job: KnownJob, lost: tuple[str, ...]) -> list[OrderTo]:
+def _left_nodes(order: Data) -> tuple[str, ...]:
+    return tuple(dict.fromkeys(move.from_ for move in order.replace))
+
+
+def _orders(row: OutboxRow, order: Data, job: KnownJob) -> list[OrderTo]:
+    lost = _left_nodes(order)
     nodes = [node for node in (*job.nodes, *job.spares) if node not in lost]
     if set(job.nodes) <= set(lost):
         nodes = [*job.nodes, *nodes]  # a launcher outlives a faulty GPU
@@ -130,6 +165,7 @@ def _orders(row: OutboxRow, order: Data, job: KnownJob, lost: tuple[str, ...]) -
         reason=" ".join((order.explanation or order.reason or "").split())[:200],
         without=lost,
         resume=order.resume.rule if order.resume is not None else "newest",
+        placement=order.placement,
     )
     return [
         OrderTo(to=node, order=restart, keep_seconds=START_SECONDS) for node in nodes[:NODES_MAX]

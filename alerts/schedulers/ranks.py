@@ -136,7 +136,7 @@ def replace_nodes(
             taken = {*result, *chosen.values()}
             target = next((node for node in free if node not in taken), None)
             if target is None:
-                raise SchedulerError(f"no free node for slot {item.slot}", "no_spare", again=True)
+                raise SchedulerError(f"no free node for slot {item.slot}", "no_spare", again=False)
         chosen[item.from_] = target
         result[item.slot] = target
     return result

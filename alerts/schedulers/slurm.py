@@ -16,6 +16,8 @@ from collections.abc import Awaitable, Callable
 from pathlib import Path
 from typing import Final
 
+import msgspec
+
 from alerts.schedulers.base import (
     Done,
     NodeState,
@@ -45,9 +47,11 @@ from alerts.schedulers.slurm_api import (
     SlurmJob,
     SlurmNode,
     choose_job,
+    job_id_of,
     make_api,
 )
 from alerts.webhook_schema import Data
+from detectors.core.scheduler_view import ScheduledJob, SchedulerState
 from outrider.config.targets import SlurmTarget
 from outrider.incidents import ResultDetail
 
@@ -114,6 +118,18 @@ class SlurmScheduler:
                 raise
             return None
 
+    async def job(self, name: str, launch: str) -> ScheduledJob | None:
+        number = job_id_of(launch) or str(self._target.jobs.get(name, name))
+        if not number.isdecimal():
+            return None
+        try:
+            job = await self._api.job(int(number))
+        except SchedulerError as error:
+            if error.code != "no_such_job":
+                raise
+            return ScheduledJob(state="gone")
+        return None if "COMPLETING" in job.states else _scheduled(job)  # that hides its fate
+
     async def quarantine(self, order: Data) -> Done:
         return await self.drain(order)
 
@@ -147,6 +163,7 @@ class SlurmScheduler:
         return Done(status="done", note=f"{node.name} is in service again")
 
     async def restart(self, order: Data) -> Done:
+        order = msgspec.structs.replace(order, launch=order.launch and job_id_of(order.launch))
         job = await self._find_job(order_job(order), order)
         if job is None or (order.launch == str(job.job_id) and job.states & ENDED):
             state = "+".join(sorted(job.states)) if job is not None else "forgotten by Slurm"
@@ -306,10 +323,13 @@ class SlurmScheduler:
         states = [_node_state(node) for node in nodes if job.partition in node.partitions]
         taken = {node.name for node in nodes if node.states & _TAKEN} | _excluded_by_user(job)
         free = sorted({one.node for one in states if one.in_service and not one.busy} - taken)
+        free.sort(key=order.suspects().__contains__)
         slots = replace_nodes(slots, order.replace, free)
         # An administrator may have drained a node meanwhile: pinned to it, the job would wait.
         drained = [state.node for state in states if not state.in_service and state.node in slots]
-        moved = dict(zip(drained, (node for node in free if node not in slots), strict=False))
+        suspects = sorted(order.suspects().intersection(slots))
+        unused = (node for node in free if node not in slots)
+        moved = dict(zip(dict.fromkeys([*drained, *suspects]), unused, strict=False))
         return [moved.get(node, node) for node in slots], note
 
     @staticmethod
@@ -318,6 +338,8 @@ class SlurmScheduler:
         if placed and set(job.nodes) - set(placed) and order.attempt == job.restarts + 1:
             return placed  # the other nodes of the allocation are spares of `outrider run`
         allocation = _allocation(job)
+        if placed and order.placement is not None and not allocation:
+            return placed  # a saved map would count those spares as slots
         if saved is not None:
             known = set(saved.nodes)
             if known == set(allocation) or (not allocation and known >= set(job.nodes)):
@@ -383,7 +405,7 @@ class SlurmScheduler:
             if waited >= STEPS_END_SECONDS and not set_down:
                 set_down = True
                 reason = f"Reason={reason_text(order)}"
-                for name in sorted({item.from_ for item in order.replace}):
+                for name in sorted(order.faulty_nodes()):
                     await self._api.update(f"NodeName={name}", "State=DOWN", reason)
             await self._sleep(POLL_SECONDS)
             waited += POLL_SECONDS
@@ -398,7 +420,10 @@ class SlurmScheduler:
         name = f"JobId={job.reference}"
         required = ",".join(dict.fromkeys(nodes))
         users = _excluded_by_user(job)
-        ours = {item.from_ for item in order.replace} - set(nodes) - users
+        # A drained node gets no job anyway, and an exclusion would outlast its release.
+        drained = {node.name for node in await self._api.nodes() if "DRAIN" in node.states}
+        left = order.suspects().union(item.from_ for item in order.replace)
+        ours = left - set(nodes) - users - drained
         excluded = ",".join(sorted(users | ours))
         await self._api.update(
             name,
@@ -463,8 +488,12 @@ class SlurmScheduler:
         raise SchedulerError(reason, "pending", again=False)
 
     async def _require(self, job: SlurmJob, nodes: list[str]) -> None:
+        """Require only these nodes of a job that waits; with none, exclude only the user's."""
+        changes = [f"ReqNodeList={','.join(nodes)}"]
+        if not nodes:
+            changes.append(f"ExcNodeList={','.join(sorted(_excluded_by_user(job)))}")
         try:
-            await self._api.update(f"JobId={job.reference}", f"ReqNodeList={','.join(nodes)}")
+            await self._api.update(f"JobId={job.reference}", *changes)
             if job.held:
                 await self._api.command("release", job.reference)
         except SchedulerError as error:
@@ -572,6 +601,20 @@ def _excluded_by_user(job: SlurmJob) -> set[str]:
     return set(job.excluded) - set(((found and found["without"]) or "").split(","))
 
 
+def _scheduled(job: SlurmJob) -> ScheduledJob:
+    state: SchedulerState = "running"
+    if "PENDING" in job.states:
+        # Slurm itself holds a job whose required nodes do not fit.
+        state = "held" if job.held and job.reason != "BadConstraints" else "pending"
+    elif job.states & SUSPENDED:
+        state = "suspended"
+    elif job.states & ENDED:
+        state = "completed" if "COMPLETED" in job.states else "cancelled"
+    elif job.states & FAILED:
+        state = "failed"
+    return ScheduledJob(state=state, reason=job.reason if state == "pending" else "")
+
+
 def _node_state(node: SlurmNode) -> NodeState:
     out = node.states & _OUT
     return NodeState(
@@ -581,6 +624,7 @@ def _node_state(node: SlurmNode) -> NodeState:
         busy=bool(node.states & {"ALLOCATED", "MIXED", "COMPLETING"}),
         ours=read_fence(node.reason) is not None,
         reason=node.reason,
+        drained=bool(node.states & {"DRAIN", "FAIL"}),
     )
 
 

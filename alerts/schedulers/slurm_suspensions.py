@@ -12,7 +12,7 @@ from typing import Final
 import structlog
 
 from alerts.schedulers.base import SchedulerError
-from alerts.schedulers.slurm_api import SUSPENDED, SlurmApi, SlurmJob, make_api
+from alerts.schedulers.slurm_api import SUSPENDED, SlurmApi, SlurmJob, job_id_of, make_api
 from alerts.schedulers.witness_client import Report
 from detectors.ledger.protocol import SCHEDULERS, Ledger, LedgerError
 from outrider.config.targets import SlurmTarget
@@ -67,7 +67,7 @@ class SuspensionReporter:
 
     async def _answer(self, question: Order) -> Signal | None:
         name = question.job or ""
-        number = question.launch or str(self._target.jobs.get(name, name))
+        number = job_id_of(question.launch or "") or str(self._target.jobs.get(name, name))
         if not number.isdecimal():
             return None
         try:

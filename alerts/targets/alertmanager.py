@@ -17,7 +17,7 @@ import aiohttp
 import msgspec
 import structlog
 
-from alerts.page_text import ENDED, Page, incident_page
+from alerts.page_text import Page, incident_page, is_over
 from alerts.redact import Redactor
 from alerts.secret_files import read_token
 from alerts.sender import (
@@ -126,7 +126,7 @@ class AlertmanagerSender:
         if attempt.outcome == "accepted":
             name = incident.incident
             self._open.pop(name, None)
-            if incident.state not in ENDED:
+            if not is_over(incident):
                 self._open[name] = alerts[0]["labels"]
                 while len(self._open) > OPEN_MAX:
                     del self._open[next(iter(self._open))]
@@ -173,7 +173,7 @@ class AlertmanagerSender:
         }
         for listed in await self._ledger.incidents(OPEN_MAX):
             name = listed.incident
-            is_open = name in posted and listed.state not in ENDED
+            is_open = name in posted and not is_over(listed.view())
             if name not in self._open and not is_open:
                 continue
             incident = await self._ledger.incident(name)

@@ -19,6 +19,7 @@ import msgspec
 
 from collectors.agent.loop import EventLoop
 from collectors.agent.slots import RankIdentity
+from collectors.runtime.pidfd import process_start_ticks
 from outrider.errors import InputError
 from outrider.protocol.wire import UNREADABLE, Order
 from outrider.signals import KINDS, SignalData
@@ -100,7 +101,10 @@ class RankEvent(msgspec.Struct, kw_only=True):
 
 
 class ExitReport(msgspec.Struct, kw_only=True):
-    """A launcher's report that a process has exited. `code` < 0: minus the signal."""
+    """A launcher's report that a process has exited.
+
+    `code` < 0: minus the signal. `error`: the exception with which its output ends.
+    """
 
     job: str
     attempt: int
@@ -110,6 +114,7 @@ class ExitReport(msgspec.Struct, kw_only=True):
     slot: int = -1
     pid: int = 0
     reason: str | None = None
+    error: str = ""
 
 
 class JobDescription(msgspec.Struct, kw_only=True):
@@ -263,7 +268,8 @@ class UserLimits:
 class Connection:
     """One connected client.
 
-    `rank` is set after the `hello` of a rank, `job` after a launcher described its job.
+    `rank` is set after the `hello` of a rank, also one for stacks that names it; `job` after a
+    launcher described its job.
     """
 
     def __init__(
@@ -386,14 +392,32 @@ class Connection:
             )
             self._server.handler.on_rank_hello(self.rank, self)
         elif hello.hello == "stack":
-            self.role = "stack"
+            self._on_stack_hello(hello)
         else:
             raise ValueError("hello is `rank`, `launcher` or `stack`")
+
+    def _on_stack_hello(self, hello: Hello) -> None:
+        if hello.job and hello.rank >= 0:
+            self._check_job(hello.job)
+            self.rank = RankIdentity(
+                job=hello.job,
+                slot=hello.rank,
+                rank=hello.rank,
+                attempt=hello.attempt,
+                launch=hello.launch,
+                pid=self.pid,
+                uid=self.uid,
+                gid=self.gid,
+                start_ticks=process_start_ticks(self.pid),
+            )
+        self.role = "stack"
 
     def _on_launcher_hello(self, hello: Hello) -> None:
         self.role = "launcher"
         server = self._server
         answer = {"ok": True, "node": server.node, "acts": server.acts, "parts": True}
+        if server.is_quarantined:
+            answer["quarantined"] = True
         if hello.job:
             # From now on, and on a spare too. If the name is taken, each later line is refused.
             with contextlib.suppress(ValueError):
@@ -480,6 +504,7 @@ class LocalSocketServer:
         self.loop = loop
         self.node = node
         self.acts = acts
+        self.is_quarantined = False
         self.timeouts = timeouts
         self.secrets = secrets
         self.handler = handler
@@ -511,9 +536,6 @@ class LocalSocketServer:
 
     def order_restart(self, order: Order) -> int:
         """Pass a restart order to the launchers of its job on this node; return their number."""
-        launchers = [
-            one for one in self._connections if one.role == "launcher" and one.job == order.job
-        ]
         body = {
             "attempt": order.attempt or 0,
             "fence": order.fence,
@@ -521,20 +543,31 @@ class LocalSocketServer:
             "reason": order.reason,
             "resume": order.resume,
         }
-        for launcher in launchers:
-            launcher.reply({"restart": body})
-        return len(launchers)
+        if order.placement is not None:
+            body["placement"] = msgspec.to_builtins(order.placement)
+        return self._notify_launchers({"restart": body}, order.job)
+
+    def order_hold(self, order: Order) -> int:
+        """Have the launchers of a job wait with a restart of their own; return their number."""
+        body = {"attempt": order.attempt or 0, "seconds": order.deadline_s or 0.0}
+        return self._notify_launchers({"hold": body}, order.job)
 
     def notify_released(self) -> int:
         """Let all launchers know that this node is in service again; return their number."""
-        return self._tell_launchers({"released": True})
+        self.is_quarantined = False
+        return self._notify_launchers({"released": True})
 
     def notify_taken_out(self) -> None:
         """Let all launchers know that the site takes this node out of service."""
-        self._tell_launchers({"taken_out": True})
+        self.is_quarantined = True
+        self._notify_launchers({"taken_out": True})
 
-    def _tell_launchers(self, message: dict[str, object]) -> int:
-        launchers = [one for one in self._connections if one.role == "launcher"]
+    def _notify_launchers(self, message: dict[str, object], job: str | None = None) -> int:
+        launchers = [
+            connection
+            for connection in self._connections
+            if connection.role == "launcher" and job in (None, connection.job)
+        ]
         for launcher in launchers:
             launcher.reply(message)
         return len(launchers)

@@ -47,6 +47,8 @@ RECONNECT_SECONDS = 5.0
 STOPS_REMEMBERED = 64
 #: Exits remembered, so that none is reported twice.
 EXITS_REMEMBERED = 512
+#: Characters of a rank's last exception that are passed on.
+ERROR_CHARS_MAX = 300
 #: Jobs whose replay is remembered.
 JOBS_REMEMBERED = 256
 #: The memory of a rank that has exited is kept this long for its copy to be read; a new attempt
@@ -564,6 +566,8 @@ class RankManager:
             data["launch"] = report.launch
         if report.reason:
             data["reason"] = report.reason
+        if report.error:
+            data["error"] = report.error[:ERROR_CHARS_MAX]
         self._owners.set_over(report.job, is_over=report.code == 0 or report.reason == "cancelled")
         self._report_exit(report.job, report.attempt, report.rank, report.pid, report.code, data)
 

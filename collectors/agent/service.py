@@ -393,12 +393,18 @@ class Agent:
         if order.order == "restart":
             self.ranks.end_snapshot(order.job)
             count = self.server.order_restart(order)
+        elif order.order == "hold":
+            count = self.server.order_hold(order)
         elif order.order == "release":
             self.ranks.forget_quarantine()
             count = self.server.notify_released()
         elif order.order == "copy" and order.stalled:
             slots = self.ranks.table.matching(order.job, (), None, 0)
-            self.stacks.sample((slot.rank for slot in slots), self.server.stack_connections())
+            connections = self.server.stack_connections()
+            starting = (one.rank for one in connections if one.rank and one.rank.job == order.job)
+            # By process: the slot of a rank that has attached comes last, and counts.
+            ranks = {rank.pid: rank for rank in (*starting, *(slot.rank for slot in slots))}
+            self.stacks.sample(ranks.values(), connections)
             count = len(slots)
         else:
             count = self.ranks.execute(order)

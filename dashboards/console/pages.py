@@ -32,7 +32,7 @@ from outrider.explain.entries import runbook
 from outrider.fleet import Fleet
 from outrider.protocol.wire import UNREADABLE
 from outrider.signals import Signal, SignalData, Subject, json_number
-from outrider.standstill_text import full_text
+from outrider.standstill_text import condition_text, full_text
 
 #: Slots of a job in one answer; the page shows them by node.
 SLOTS_MAX: Final = 200_000
@@ -258,9 +258,7 @@ def _add_jobs_and_nodes(pages: Pages) -> None:
 
     async def job_states() -> dict[str, JobStatus]:
         council = read_leader_state((await pages.ledger.leader_state()).council)
-        clock = pages.ledger.clock
-        standing = council.standing(clock.monotonic(), clock.wall())
-        return await pages.leader_history.job_states(standing)
+        return await pages.leader_history.job_statuses(council)
 
     async def jobs(request: web.Request) -> web.StreamResponse:
         scope = pages.scope(request)
@@ -356,6 +354,7 @@ def _job_line(history: JobHistory, status: JobStatus) -> JobLine:
         loss=json_number(last.loss) if last else None,
         step_s=last.step_s if last and standstill is None and state != "failed" else None,
         standing=full_text(standstill) if standstill else None,
+        condition=condition_text(status.condition) if status.condition and not standstill else None,
         wall=last.wall if last else None,
         state=state,
         began=status.began,

@@ -20,13 +20,17 @@ spec:
               labels:
                 trainer.kubeflow.org/trainjob-ancestor-step: trainer
             spec:
-              backoffLimit: 0
+              backoffLimit: 20 # pods that were killed, for example at their memory limit
               podFailurePolicy:
                 rules:
                   - action: Ignore # an eviction does not count as a failure
                     onPodConditions:
                       - type: DisruptionTarget
                         status: "True"
+                  - action: Ignore # a deleted pod (143), and one that has waited too long for the others (75)
+                    onExitCodes: { operator: In, values: [75, 143] }
+                  - action: FailJob # the launchers have given up
+                    onExitCodes: { operator: NotIn, values: [137] }
               template:
                 metadata:
                   labels:

@@ -2,7 +2,8 @@
 # run.sbatch in a container of pyxis and enroot, whose image has PyTorch and Outrider. The container
 # has no sbatch, so a used spare is not replaced: the job is queued again when none is left.
 #SBATCH --job-name=llm
-#SBATCH --nodes=17
+# 16 nodes train (--nnodes below). A further one is a spare, if it is free when the job starts.
+#SBATCH --nodes=16-17
 #SBATCH --ntasks-per-node=1
 #SBATCH --gpus-per-node=8 --exclusive --mem=0
 #SBATCH --no-kill
@@ -13,8 +14,13 @@
 # A requeued job counts its steps from 0 again, and an srun left over from the start before would end
 # the step with its number. So skip some numbers.
 for _ in $(seq $((SLURM_RESTART_COUNT % 4))); do srun --nodes=1 --ntasks=1 sh -c true; done
-# The tasks of a job array are jobs of their own.
+# The tasks of a job array are jobs of their own, unless they run one at a time (--array=1-N%1) to
+# continue one run. Their IDs do not grow: the last task has the lowest.
 export OUTRIDER_JOB=$SLURM_JOB_NAME${SLURM_ARRAY_TASK_ID:+-$SLURM_ARRAY_TASK_ID}
+if [ -n "$SLURM_ARRAY_TASK_ID" ] && scontrol show job "${SLURM_ARRAY_JOB_ID}_$SLURM_ARRAY_TASK_ID" |
+    grep -qw ArrayTaskThrottle=1; then
+    export OUTRIDER_JOB=$SLURM_JOB_NAME OUTRIDER_LAUNCH=$SLURM_JOB_ID.task$SLURM_ARRAY_TASK_ID
+fi
 export OUTRIDER_SNAPSHOTS=/shared/snapshots
 status=$(mktemp "$PWD/.status-$SLURM_JOB_ID-XXXXXX")
 # enroot does not mount the host's /run, where the agent's socket is. It shares the host's /dev/shm.
@@ -22,7 +28,7 @@ srun --kill-on-bad-exit=0 --no-kill \
     --container-image=/shared/images/train.sqsh \
     --container-mounts="/run/outrider:/run/outrider:ro,/shared:/shared,$PWD:$PWD" \
     --container-workdir="$PWD" \
-    outrider run --spares 1 --nproc-per-node 8 --status-file "$status" train.py
+    outrider run --nnodes 16 --nproc-per-node 8 --status-file "$status" train.py
 # srun reports the exit status of a lost node, the file that of the job.
 code=$(cat "$status")
 rm -f "$status"

@@ -12,8 +12,13 @@
 # A requeued job counts its steps from 0 again, and an srun left over from the start before would end
 # the step with its number. So skip some numbers.
 for _ in $(seq $((SLURM_RESTART_COUNT % 4))); do srun --nodes=1 --ntasks=1 sh -c true; done
-# The tasks of a job array are jobs of their own.
+# The tasks of a job array are jobs of their own, unless they run one at a time (--array=1-N%1) to
+# continue one run. Their IDs do not grow: the last task has the lowest.
 export OUTRIDER_JOB=$SLURM_JOB_NAME${SLURM_ARRAY_TASK_ID:+-$SLURM_ARRAY_TASK_ID}
+if [ -n "$SLURM_ARRAY_TASK_ID" ] && scontrol show job "${SLURM_ARRAY_JOB_ID}_$SLURM_ARRAY_TASK_ID" |
+    grep -qw ArrayTaskThrottle=1; then
+    export OUTRIDER_JOB=$SLURM_JOB_NAME OUTRIDER_LAUNCH=$SLURM_JOB_ID.task$SLURM_ARRAY_TASK_ID
+fi
 export OUTRIDER_SNAPSHOTS=/shared/snapshots
 ranks=/shared/outrider/ranks/$OUTRIDER_JOB
 # Outrider writes one node a line, in rank order, and what is the same for all ranks (fence,
@@ -21,9 +26,11 @@ ranks=/shared/outrider/ranks/$OUTRIDER_JOB
 # the ranks are placed in their order.
 how=
 if grep -qsx "OUTRIDER_LAUNCH=$SLURM_JOB_ID" "$ranks.env"; then
+    launch=${OUTRIDER_LAUNCH:-$SLURM_JOB_ID}
     set -a
     . "$ranks.env"
     set +a
+    OUTRIDER_LAUNCH=$launch
     if cmp -s <(sort -u "$ranks.hosts") <(scontrol show hostnames "$SLURM_JOB_NODELIST" | sort -u); then
         export SLURM_HOSTFILE=$ranks.hosts
         how=--distribution=arbitrary

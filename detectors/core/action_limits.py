@@ -145,6 +145,7 @@ class Guard:
         now: float,
         in_place: bool = False,
         commanded: bool = False,
+        is_amended: bool = False,
     ) -> str | None:
         """Return why an action is refused; None: it is allowed.
 
@@ -152,6 +153,7 @@ class Guard:
             in_place: it is a restart that takes no node out. A flood of drains does not hold it
                 back: drained nodes still work, so they cannot be why the job has failed.
             commanded: an operator asked for it. Brakes and limits are for automatic actions.
+            is_amended: it replaces an order for the same attempt, and so is no further restart.
         """
         # A fault's snapshot changes nothing, and cannot be made up for.
         if self.paused and (commanded or action != "snapshot"):
@@ -170,7 +172,8 @@ class Guard:
             return "brake: so many nodes are silent at once that monitoring itself probably failed"
         if now < self.hold_until and (not in_place or self._has_lost_nodes(now)):
             return "brake: many nodes were lost at once without a common cause"
-        if action == "restart" and (refused := self._too_many_restarts(jobs, now)) is not None:
+        is_further = action == "restart" and not is_amended
+        if is_further and (refused := self._too_many_restarts(jobs, now)) is not None:
             return refused
         for times in (self.drastic, self.drains):
             del times[: bisect_right(times, now - HOUR)]

@@ -9,10 +9,15 @@ from typing import Any, NotRequired, TypedDict, get_args, get_type_hints
 import msgspec
 
 from detectors.core.incident_store import IncidentLifecycle, IncidentStore
+from detectors.core.job_controller import JobController
+from detectors.core.operator_commands import OperatorCommands
+from detectors.core.outages import STANDING, Outage
 from detectors.core.quorum import Ballot, Quorum, VoteTable
-from detectors.core.recovery import Recovery, RecoveryState, is_commanded, is_pending
-from detectors.core.standstills import STANDING, StandingJob, Standstills
-from detectors.core.state import ClusterState, JobState
+from detectors.core.recovery import Recovery, RecoveryState
+from detectors.core.repairs import Repairs, WantedRepair
+from detectors.core.restart_plans import is_planned
+from detectors.core.scheduler_view import SchedulerViews
+from detectors.core.state import ClusterState
 from detectors.core.thresholds import HINDSIGHT, LIVE
 from outrider.catalogue import FAULTS
 from outrider.config.policy import Policy
@@ -20,25 +25,23 @@ from outrider.fleet import Fleet
 from outrider.formats import check_format
 from outrider.incidents import (
     OPEN,
-    Action,
     ActionResult,
     Decision,
     Incident,
+    JobCondition,
     OperatorEvent,
-    RepairTarget,
     State,
     Vote,
     WitnessView,
-    short_hash,
-    taken_out,
+    still_faulty,
 )
+from outrider.rank_environment import is_earlier_launch
 from outrider.signals import (
     CommandPayload,
     JobPayload,
     PhasePayload,
     Signal,
     SnapshotPayload,
-    Subject,
     validate,
 )
 
@@ -53,90 +56,11 @@ UNVOTED_SECONDS = 660.0
 #: Kinds of operator commands, as signals with the source `operator` carry them.
 OPERATOR_KINDS = frozenset(get_args(get_type_hints(OperatorEvent)["kind"]))
 #: Version of the stored state. Version 1 had none, and other states of incidents. Version 2 had
-#: neither the jobs that stand nor their newest restarts.
-STATE_VERSION = 3
+#: neither the outages of jobs nor their newest restarts. Version 3 lacked the states of jobs, their
+#: failure records and the drained nodes.
+STATE_VERSION = 4
 
-Event = Vote | WitnessView | ActionResult | Signal | OperatorEvent
-
-
-class WantedRepair(msgspec.Struct, kw_only=True):
-    """A repair that waits, or was `ordered`. `refused`: the kind of its last recorded refusal."""
-
-    incident: str
-    fault: str
-    target: RepairTarget
-    refused: str = ""
-    ordered: bool = False
-
-
-class Repairs:
-    """The repairs of nodes that are out of service.
-
-    Attributes:
-        wanted: node -> its repair; at most one until the node is released.
-    """
-
-    def __init__(self, recovery: Recovery) -> None:
-        self._recovery = recovery
-        self.wanted: dict[str, WantedRepair] = {}
-
-    def taken_out(self, node: str, incident: Incident, fence: int) -> None:
-        """Note that the scheduler has carried out the order with this fence for a node."""
-        recovery = self._recovery
-        is_released = fence < recovery.released_fence.get(node, 0)
-        is_culprit = incident.subject.node == node and incident.details.false_alarm is None
-        if is_culprit and not is_released and incident.repair in recovery.policy.repairs:
-            target = RepairTarget(node=node, repair=incident.repair, subject=incident.subject)
-            repair = WantedRepair(incident=incident.id, fault=incident.fault, target=target)
-            self.wanted.setdefault(node, repair)
-
-    def cancel(self, name: str) -> None:
-        """Forget the repair of a released node, or of an incident that was a false alarm."""
-        self.wanted = {
-            node: one for node, one in self.wanted.items() if name not in (node, one.incident)
-        }
-
-    def advance(self, now: float) -> list[Action]:
-        """Order the repairs that can begin. One that is refused is tried again."""
-        recovery = self._recovery
-        actions = []
-        for node, repair in self.wanted.items():
-            if repair.ordered or recovery.cluster.jobs_on(node):
-                continue
-            refused = self._refusal(node, repair, now)
-            if refused is None:
-                repair.ordered = True
-                recovery.fence += 1
-                recovery.guard.count([], [node], now)
-                # Also a node that was only drained: its reboot must open no incident.
-                recovery.quarantined.setdefault(node, repair.incident)
-            elif (kind := refused.split()[0]) != repair.refused:
-                repair.refused = kind
-            else:
-                continue
-            actions.append(
-                Action(
-                    t=now,
-                    decision_id=short_hash("repair", node, recovery.fence, refused),
-                    incident=repair.incident,
-                    action="repair",
-                    target=repair.target,
-                    fence=recovery.fence,
-                    deadline_seconds=recovery.policy.repair_deadline_seconds,
-                    reason=f"{repair.target.repair} after {repair.fault}",
-                    refused=refused,
-                    dry_run=refused is not None,
-                )
-            )
-        return actions
-
-    def _refusal(self, node: str, repair: WantedRepair, now: float) -> str | None:
-        offenders = self._recovery.safety.offenders
-        if 0 < offenders.count_max <= (times := offenders.count(node, now)):
-            return f"limit: {node} was taken out {times} times recently, so repairs do not help"
-        return self._recovery.guard.refuses(
-            "repair", incident=repair.incident, fault=repair.fault, jobs=[], nodes=[node], now=now
-        )
+Event = Vote | WitnessView | ActionResult | Signal | OperatorEvent | SchedulerViews
 
 
 class CouncilState(TypedDict):
@@ -149,7 +73,7 @@ class CouncilState(TypedDict):
         shown: witnesses that reported what they see.
         odd: witnesses that alone find many nodes late -> since when.
         starts: job -> its submission and attempt.
-        standstills: job -> its `StandingJob`.
+        standstills: job -> its `Outage`; `conditions`: its `JobCondition`, unless it trains.
     """
 
     incidents: list[Any]
@@ -163,6 +87,7 @@ class CouncilState(TypedDict):
     repairs: NotRequired[dict[str, object]]
     starts: NotRequired[dict[str, tuple[str, int]]]
     standstills: NotRequired[dict[str, object]]
+    conditions: NotRequired[dict[str, object]]
 
 
 class Council:
@@ -193,7 +118,7 @@ class Council:
         self.store = IncidentStore(self.cluster, policy, self.recovery, self._thresholds)
         self.operator_commands = OperatorCommands(self.store)
         self.lifecycle = IncidentLifecycle(self.quorum, self.vote_table, self.store)
-        self.standstills = Standstills(self.lifecycle)
+        self.jobs = JobController(self.lifecycle)
         self._sweep_due = float("inf")
         #: Suspicions that the stored state has as outliving their incident, and when that was
         #: checked last (see `VoteTable.outlived`).
@@ -238,6 +163,8 @@ class Council:
                 return self._result(event, now)
             case OperatorEvent():
                 return self._command(event, now)
+            case SchedulerViews():
+                return self._schedulers(event, now)
 
     def observe_votes(self, votes: list[Vote | WitnessView], now: float) -> list[Decision]:
         """Handle votes that arrived together; each ballot is counted once, with all of them."""
@@ -265,7 +192,7 @@ class Council:
             decisions += self._sweep(now)
         if self.store.spares_moved:
             decisions += self.store.retry_with_spares(now)
-        return decisions + self.standstills.advance(now)
+        return decisions + self.jobs.advance(now)
 
     def set_fleet(self, fleet: Fleet) -> None:
         """Take other nodes and spares. Incidents that wait for a spare get it at `advance`."""
@@ -312,6 +239,10 @@ class Council:
             awaits_approval = incident.id in self.recovery.safety.approvals.deadlines
             if awaits_approval and self.store.jobs_on_faulty_gpu(incident):
                 continue  # its launcher started the job again, on the same GPU
+            if incident.id in self.recovery.held and set(still_faulty(incident)).difference(
+                self.recovery.quarantined
+            ):
+                continue  # its nodes are taken out when the pause or the brake ends
             if incident.jobs and all(
                 _has_restarted(view, job, attempt) for job, attempt in incident.jobs.items()
             ):
@@ -327,7 +258,7 @@ class Council:
         incident = self.open.get(event.target)
         decisions = self.operator_commands.handle(event, now)
         if event.kind == "false_alarm" and incident is not None:
-            decisions += self.standstills.dismissed(incident, now)
+            decisions += self.jobs.outages.dismissed(incident, now)
         return decisions
 
     def _result(self, result: ActionResult, now: float) -> list[Decision]:
@@ -338,27 +269,52 @@ class Council:
             return []
         results = incident.details.results or {}
         incident.details.results = {**results, action.action: result.outcome}
-        if action.action == "restart":
-            self.recovery.restart_ended(str(action.job), result, now)
+        self.store.unsaved = True
         if action.action in ("quarantine", "drain") and result.outcome == "done":
             self.repairs.taken_out(str(action.node), incident, action.fence)
+            self.recovery.nodes.note_taken_out(str(action.node), action.fence, result.detail, now)
+        if incident.reason_code == "save" and incident.state in OPEN:
+            reason = f"the snapshot is {result.outcome.replace('_', ' ')}"
+            return self.store.close(incident, State.RESOLVED, reason, now)
+        if action.action != "restart":
+            return []
+        job = str(action.job)
+        self.recovery.restart_ended(job, result, now)
         if result.outcome == "failed" and result.detail.reason_code == "spare_unfit":
-            retry = self.recovery.reject_spares(incident, action)
-            return self.store.act(incident, now) if retry else []
-        answers = (result.detail.result, result.detail.reason_code)
-        if action.action == "restart" and "job_over" in answers:
-            # A person cancelled it, or its time was over, before it could be restarted.
-            job = str(action.job)
-            reason = f"{job} has ended"
-            decisions = self.standstills.give_up(job, reason, now)
-            return decisions + self.store.leave_job([incident], job, reason, None, now)
-        if (
-            action.action == "restart"
-            and result.outcome == "done"
-            and incident.state is State.ACTING
-        ):
-            return self.store.progress(incident, State.RECOVERING, now)
-        return []
+            self.recovery.reject_spares(action, result.detail.nodes)
+        if "job_over" in (result.detail.result, result.detail.reason_code):
+            # A person cancelled it, or its time was over. It may have been submitted again since.
+            state = self.cluster.jobs.get(job)
+            is_meant = state is None or incident.jobs.get(job, 0) >= state.attempt
+            return self.jobs.give_up(job, f"{job} has ended", now) if is_meant else []
+        if result.outcome == "done":
+            self.jobs.suspects.note_placed(job, result.detail.nodes or ())
+        decisions: list[Decision] = []
+        is_unplaced = result.detail.reason_code == "no_spare" and job not in self.jobs.outages.jobs
+        if is_planned(incident) and is_unplaced and incident.state in OPEN:
+            # The job goes on training, and a restart much later would be a surprise.
+            self.recovery.restarts.pop(job, None)
+            self.recovery.planner.replaced.pop(job, None)
+            return self.store.close(incident, State.RESOLVED, "no node is free", now)
+        if result.outcome == "done" and incident.state is State.ACTING:
+            decisions += self.store.progress(incident, State.RECOVERING, now)
+        for name in sorted({job, *incident.jobs}):  # they may share the spare
+            decisions += self.jobs.order_restart_if_needed(name, now)
+        return decisions
+
+    def _schedulers(self, views: SchedulerViews, now: float) -> list[Decision]:
+        """Take what the schedulers say now. A node that a person has returned there is released."""
+        self.recovery.nodes.schedulers = views
+        self.store.spares_moved = True
+        decisions: list[Decision] = []
+        for node in self.recovery.nodes.returned_by_hand():
+            if not self.repairs.is_under_way(node):
+                decisions += self._release_for_scheduler(node, "it is in service there", now)
+        return decisions
+
+    def _release_for_scheduler(self, node: str, reason: str, now: float) -> list[Decision]:
+        event = OperatorEvent(kind="release", target=node, who="the scheduler", reason=reason)
+        return self._command(event, now)
 
     def _signal(self, received: Signal, now: float) -> list[Decision]:
         signal, payload, _ = validate(received)
@@ -371,11 +327,18 @@ class Council:
             case PhasePayload():
                 known = self.cluster.jobs.get(signal.job or "")
                 before = ("", 0) if known is None else (known.launch, known.attempt)
+                if (
+                    before[0]
+                    and payload.launch
+                    and not _is_same_or_later(payload.launch, before[0])
+                ):
+                    return []  # a new leader gets the last phase again, which may be an old job's
                 state = self.cluster.phase(signal, payload, now)
                 if state is not None and state.follows_a_run:
                     # The snapshots of the next run have lower steps, and are progress all the same.
                     state.follows_a_run = False
-                    self.store.unsaved |= self.recovery.failures.pop(state.name, None) is not None
+                    failures = self.recovery.planner.failures.pop(state.name, None)
+                    self.store.unsaved |= failures is not None
                 if known is not None and before != (known.launch, known.attempt):
                     # A rank of a new start was heard before the job's description, which must
                     # still end what is open about the start before.
@@ -410,6 +373,7 @@ class Council:
         before = stored = self._stored_starts.pop(signal.job or "", None)
         if known is not None and before is None:
             before = known.launch, known.attempt
+        nodes_before = known.slots if known is not None else ()
         epoch_before = payload.epoch if known is None else known.epoch
         self.recovery.follow_fence(payload.fence)
         state = self.cluster.update_job(signal, payload, now)
@@ -417,11 +381,12 @@ class Council:
         decisions: list[Decision] = []
         if state is not None:
             if before is not None and before[0] and before[0] != state.launch:
+                self.recovery.guard.restarts.pop(state.name, None)
                 decisions += self.store.submitted_again(state, "submitted", now)
             elif before is not None and (
                 state.epoch > (epoch_before or 0) or (state.epoch and state.attempt < before[1])
             ):
-                decisions += self.standstills.job_over(state.name, now)
+                decisions += self.jobs.job_over(state.name, now)
                 decisions += self.store.submitted_again(state, "started", now)
                 before = None
             # A new leader reads every job again; the last one has followed those starts already.
@@ -429,22 +394,15 @@ class Council:
                 attempt = incident.jobs.get(state.name, state.attempt)
                 if incident.state is State.ACTING and attempt < state.attempt:
                     decisions += self.store.progress(incident, State.RECOVERING, now)
-            if payload.slots is not None:  # otherwise the nodes are those of the attempt before
-                decisions += self.store.started_on_faulty(state, now)
+            # Without `slots`, the nodes are those of the attempt before.
             if payload.slots is not None and before != (state.launch, state.attempt):
-                decisions += self.standstills.started(state, now)
+                decisions += self.jobs.started(state, nodes_before, now)
                 for node in self.recovery.given_back(state, now):
-                    decisions += self._command(
-                        OperatorEvent(
-                            kind="release",
-                            target=node,
-                            who="the scheduler",
-                            reason=f"{state.name} was started there",
-                        ),
-                        now,
-                    )
+                    reason = f"{state.name} was started there"
+                    decisions += self._release_for_scheduler(node, reason, now)
+                decisions += self.jobs.order_restart_if_needed(state.name, now)
         elif payload.over and signal.job is not None:
-            decisions += self.standstills.job_over(signal.job, now)
+            decisions += self.jobs.job_over(signal.job, now)
             decisions += self.store.job_over(signal.job, now)
         return decisions
 
@@ -542,7 +500,8 @@ class Council:
             "shown": sorted(self._previous_witnesses | self.quorum.views.keys()),
             "odd": self.quorum.odd,
             "repairs": msgspec.to_builtins(self.repairs.wanted),
-            "standstills": msgspec.to_builtins(self.standstills.jobs),
+            "standstills": msgspec.to_builtins(self.jobs.outages.jobs),
+            "conditions": msgspec.to_builtins(self.jobs.conditions),
             "spares_moved": self.store.spares_moved,
             "starts": {
                 name: (state.launch, state.attempt) for name, state in self.cluster.jobs.items()
@@ -564,12 +523,14 @@ class Council:
         self.store.past = dict.fromkeys(state.get("past", ()))
         self.recovery.restore(state["recovery"])
         self.repairs.wanted = msgspec.convert(state.get("repairs", {}), dict[str, WantedRepair])
-        standing = state.get("standstills", {})
-        self.standstills.jobs = msgspec.convert(standing, dict[str, StandingJob])
+        self.jobs.outages.jobs = msgspec.convert(state.get("standstills", {}), dict[str, Outage])
+        self.jobs.conditions = msgspec.convert(state.get("conditions", {}), dict[str, JobCondition])
         if version < 2:
             self.store.correct_states()
         if version < 3:
             self.recovery.derive_restarts(self.open.values())
+        if version < 4:
+            self.recovery.derive_causes(self.open.values())
         self.vote_table.before = dict(state.get("doubted", {}))
         self._stored_outlived = set(self.vote_table.before)
         self.store.spares_moved = bool(state.get("spares_moved"))
@@ -580,6 +541,10 @@ class Council:
         self._previous_witnesses = set(state.get("shown", ()))
         self.quorum.odd = dict(state.get("odd", {}))
         self._sweep_due = RESTORED
+
+
+def _is_same_or_later(launch: str | None, than: str) -> bool:
+    return not launch or than in ("", launch) or is_earlier_launch(than, launch)
 
 
 def _next_sweep(now: float) -> float:
@@ -600,133 +565,3 @@ def _has_restarted(view: WitnessView, job: str, attempt: int) -> bool:
     """Return whether a job has finished a step in an attempt after `attempt`."""
     seen = view.jobs.get(job)
     return seen is not None and seen[0] > attempt and seen[1] >= 0
-
-
-class OperatorCommands:
-    """Applies commands to the incidents and their recovery."""
-
-    def __init__(self, store: IncidentStore) -> None:
-        self.store = store
-        self.recovery = store.recovery
-        self.policy = store.policy
-
-    def handle(self, event: OperatorEvent, now: float) -> list[Decision]:
-        """Carry out one command."""
-        incident = self.store.incidents.get(event.target)
-        guard = self.recovery.guard
-        match event.kind:
-            case "pause" | "resume":
-                guard.paused = event.kind == "pause"
-            case "maintenance_on" | "maintenance_off":
-                guard.maintenance[event.target] = event.kind == "maintenance_on"
-            case "reset_brake":
-                guard.hold_until = float("-inf")
-                guard.blind = False
-            case "release":
-                self.store.spares_moved = True
-                released = self.recovery.release(event, self.store.incidents, now)
-                return [released, *self._close_released(event.target, event.who, now)]
-            case "approve" if incident is not None and incident.state in OPEN:
-                return self._approve(incident, event.who, now)
-            case "restart":
-                return self._restart(event, now)
-            case "ack" if incident is not None:
-                incident.details.acknowledged = event.who
-            case "false_alarm" if incident is not None and incident.state in OPEN:
-                incident.details.false_alarm = event.who
-                state = State.REFUTED if incident.state is State.SUSPECTED else State.RESOLVED
-                why = f": {event.reason}" if event.reason else ""
-                return self.store.close(
-                    incident, state, f"reported as a false alarm by {event.who}{why}", now
-                )
-            case _:
-                pass
-        return []
-
-    def _restart(self, event: OperatorEvent, now: float) -> list[Decision]:
-        """Snapshot and restart a job, unless an order to do so is still on its way.
-
-        The command is its own approval, and no limit or brake refuses it.
-        """
-        state = self.store.cluster.jobs.get(event.target)
-        if state is None or state.ended:
-            return []
-        restart = self.recovery.newest_restart(state)
-        if restart is not None and is_pending(restart, self.policy, now):
-            return []
-        decisions: list[Decision] = []
-        for earlier in filter(is_commanded, self.store.open_on_job(state.name)):
-            decisions += self.store.close(earlier, State.RESOLVED, "it was asked for again", now)
-        why = f": {event.reason}" if event.reason else ""
-        reason = f"{event.who or 'an operator'} asked for a restart of {state.name}{why}"
-        incident = self.store.open_confirmed(
-            "job.planned_stop", Subject(job=state.name), "restart", reason, now
-        )
-        incident.details.members = self._faulty_nodes(state) or None
-        self.recovery.guard.approved.add(incident.id)
-        # It is not a failure: the job is not in a crash loop, and resumes from its newest snapshot.
-        self.recovery.failures.pop(state.name, None)
-        decisions += self.store.confirmed(incident, now)
-        if not self.store.restart_ordered(incident):  # it must not surprise anyone later
-            decisions += self.store.close(incident, State.RESOLVED, "the restart was refused", now)
-        return decisions
-
-    def _faulty_nodes(self, state: JobState) -> list[str]:
-        """Return the nodes of a job that are out of service, or that an incident wants out."""
-        nodes = set(self.recovery.quarantined)
-        for incident in self.store.open_on_job(state.name):
-            if incident.asked == "restart" and incident.confirmed_t is not None:
-                nodes.update(
-                    node
-                    for node in incident.details.members or taken_out(incident)
-                    if self.recovery.released_t.get(node, float("-inf")) < incident.opened_t
-                )
-        return sorted(nodes & state.node_ranks.keys())
-
-    def _approve(self, incident: Incident, who: str, now: float) -> list[Decision]:
-        """Order what waited for approval; a second approval does nothing."""
-        if incident.id in self.recovery.safety.approvals.expired:
-            incident.details.approval = f"{who} approved too late"
-            return []
-        if not incident.held_back:
-            return []
-        self.recovery.safety.approvals.answered(incident.id)
-        self.recovery.guard.approved.add(incident.id)
-        if incident.state is State.SUSPECTED:
-            return []
-        incident.jobs.update(self.store.jobs_on_faulty_gpu(incident))
-        decisions = self.store.act(incident, now)
-        # In mode `observe` nothing is done, and what would be done is recorded already.
-        observed = [one for one in decisions if isinstance(one, Action) and one.is_observed]
-        if observed:
-            incident.details.approval = f"{who} approved in mode observe: nothing was done"
-        return [one for one in decisions if one not in observed]
-
-    def _close_released(self, node: str, who: str, now: float) -> list[Decision]:
-        """Close incidents about a released node alone; one that restarts a job ends when it steps.
-
-        As long as one is open, the node takes no slot.
-        """
-        decisions: list[Decision] = []
-        for incident in list(self.store.open.values()):
-            alone = incident.nodes == [node] and (
-                incident.response != "restart" or not incident.jobs
-            )
-            if alone and incident.state is not State.SUSPECTED:
-                reason = f"{node} was released by {who}"
-                decisions += self.store.close(incident, State.RESOLVED, reason, now)
-        return decisions
-
-    def expire_approvals(self, now: float) -> list[Decision]:
-        """Apply the site's default to incidents that no one approved in time."""
-        decisions: list[Decision] = []
-        for name in self.recovery.safety.approvals.due(now):
-            incident = self.store.open.get(name)
-            if incident is None:
-                continue
-            incident.details.approval = f"no answer in time: {self.policy.approval_default}"
-            if self.policy.approval_default == "act":
-                self.recovery.guard.approved.add(name)
-                incident.jobs.update(self.store.jobs_on_faulty_gpu(incident))
-            decisions += self.store.act(incident, now)
-        return decisions

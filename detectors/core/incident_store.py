@@ -5,7 +5,7 @@ There is one incident for each cause, however many signals, ranks or collectors 
 
 from collections.abc import Iterable
 from dataclasses import replace
-from typing import Any
+from typing import Any, Protocol
 
 import msgspec
 
@@ -131,6 +131,17 @@ class OpenIndex:
         return sorted(found, key=self._numbers.__getitem__)
 
 
+class JobObserver(Protocol):
+    """What the store needs of the jobs' controller before it orders an incident's actions."""
+
+    def note_incident(self, incident: Incident, now: float) -> None:
+        """Take note of a confirmed incident."""
+
+    def waiting_jobs(self, incident: Incident, now: float) -> set[str]:
+        """Return the incident's jobs that a restart could not help now."""
+        ...
+
+
 class IncidentStore:
     """All incidents that are known.
 
@@ -144,7 +155,10 @@ class IncidentStore:
         past: ids of dropped incidents, oldest first.
         unsaved: something changed that no decision reports and the next leader could not learn.
         spares_moved: a node was released or is no longer suspected: it may be a missing spare.
+        jobs: the controller of the jobs, which sets itself.
     """
+
+    jobs: JobObserver
 
     def __init__(
         self,
@@ -180,6 +194,10 @@ class IncidentStore:
         incidents = map(self.open.__getitem__, self._index.of_job(job))
         return [incident for incident in incidents if job in incident.jobs]
 
+    def open_on_node(self, node: str) -> list[Incident]:
+        """Return the open incidents about a node."""
+        return [self.open[name] for name in self._index.on_node.get(node, ())]
+
     def is_over(self, key: str) -> bool:
         """Return whether a vote's key belongs to an incident that is over."""
         incident = self.of_key(key)
@@ -197,7 +215,7 @@ class IncidentStore:
             vote.subject.job is None or vote.fault.startswith("gpu.")
         ):
             return True
-        released_t = self.recovery.released_t.get(str(vote.subject.node))
+        released_t = self.recovery.nodes.released_t.get(str(vote.subject.node))
         if vote.fault == "node.reboot" and (vote.details.since or vote.t) < (released_t or 0.0):
             return True  # that was its repair
         silent_since = vote.details.silent_since
@@ -262,7 +280,7 @@ class IncidentStore:
         if not incident.fault.startswith("job.") and not is_exit(vote):
             for name in incident.nodes:
                 names |= {state.name for state in self.cluster.jobs_on(name)}
-                names |= {state.name for state in self.recovery.moving_to(name)}
+                names |= {state.name for state in self.recovery.planner.moving_to(name)}
         attempt = vote.details.attempt
         for job in sorted(name for name in names if name in self.cluster.jobs):
             current = self.cluster.jobs[job].attempt
@@ -358,6 +376,7 @@ class IncidentStore:
         """Publish a confirmed incident and order its actions."""
         if _is_blinding(incident):
             self.recovery.guard.blind = True
+        self.jobs.note_incident(incident, now)
         suspected = self._suspected_nodes(incident)
         self.recovery.limit_to_spares(incident, suspected, now)
         return [incident.change(now, "confirmed"), *self._order(incident, suspected, now)]
@@ -368,9 +387,24 @@ class IncidentStore:
         self.recovery.limit_to_spares(incident, suspected, now)
         return self._order(incident, suspected, now)
 
-    def _order(self, incident: Incident, suspected: set[str], now: float) -> list[Decision]:
+    def restart(self, incident: Incident, state: JobState, now: float) -> list[Decision]:
+        """Order the restart of one job on behalf of an incident, also if it has done so before."""
+        incident.jobs[state.name] = state.attempt
+        self._index.update(incident)
+        return self._order(incident, self._suspected_nodes(incident), now, only=state)
+
+    def unfit_spares(self, incident: Incident, now: float) -> set[str]:
+        """Return the nodes that must not take a slot in a recovery from an incident."""
+        return self.recovery.unfit(incident, self._suspected_nodes(incident), now)
+
+    def _order(
+        self, incident: Incident, suspected: set[str], now: float, only: JobState | None = None
+    ) -> list[Decision]:
         """Order actions; from the first one that is carried out the incident is `acting`."""
-        actions = self.recovery.act(incident, suspected, now, self.incidents)
+        waiting = self.jobs.waiting_jobs(incident, now)
+        actions = self.recovery.act(
+            incident, suspected, now, self.incidents, waiting=waiting, only=only
+        )
         decisions: list[Decision] = [*actions]
         if any(action.is_carried_out for action in actions):
             decisions += self.progress(incident, State.ACTING, now)
@@ -433,30 +467,6 @@ class IncidentStore:
         self.unsaved |= self.recovery.forget(state.name)
         reason = f"{state.name} was {how} again"
         return self.leave_job([*self.open.values()], state.name, reason, state.attempt - 1, now)
-
-    def started_on_faulty(self, state: JobState, now: float) -> list[Decision]:
-        """Restart a job again that started on a machine that its last restart was to leave.
-
-        A fault that is found while the scheduler restarts the job amends the restart. The scheduler
-        may drop that order, because the attempt that it names has ended by then. A released node is
-        sound, also while the incident stays open for another job.
-        """
-        released = self.recovery.released_fence
-        decisions: list[Decision] = []
-        for incident in list(self.open.values()):
-            ended = incident.restarted.get(state.name)
-            if (
-                ended is not None
-                and ended < state.attempt
-                and incident.state in (State.ACTING, State.RECOVERING)
-                and any(
-                    node in state.node_ranks and released.get(node, 0) <= incident.fence
-                    for node in taken_out(incident)
-                )
-            ):
-                incident.jobs[state.name] = state.attempt
-                decisions += self.act(incident, now)
-        return decisions
 
     def job_over(self, job: str, now: float) -> list[Decision]:
         """Close the incidents of a job that has ended or sent no signals for a long time."""
@@ -521,7 +531,7 @@ class IncidentStore:
             return []
         restarts = [recovery.actions[one] for one in incident.actions if one in recovery.actions]
         has_left = any(item.from_ == node for action in restarts for item in action.replace)
-        others = [self.open[name] for name in self._index.on_node.get(node, ())]
+        others = self.open_on_node(node)
         if not has_left or any(one.response in ("drain", "restart") for one in others):
             return []
         reason = "nothing was found against it"
@@ -556,7 +566,7 @@ class IncidentStore:
     def open_confirmed(
         self, fault: str, subject: Subject, response: str, reason: str, now: float
     ) -> Incident:
-        """Open an incident that needs no votes: about a witness, or a command about a job."""
+        """Open an incident that needs no votes: a finding of the council itself, or a command."""
         incident = self.open_suspected(fault, subject, response, reason, now)
         incident.move(State.CONFIRMED, now)
         incident.confirmed_t = now
@@ -576,17 +586,18 @@ class IncidentStore:
             subject=subject,
             incarnation="",
             response=response,
-            repair="none",
+            repair=FAULTS[fault].repair if subject.node else "none",
             layers=("operator",),
             evidence=(piece,),
             reason=reason,
-            reason_code="command" if fault == "job.planned_stop" else "views",
+            reason_code="views",
             t=now,
             expires_seconds=0.0,
         )
         incident = open_incident(vote, {}, now)
         if subject.job is not None:
             incident.jobs[subject.job] = self.cluster.jobs[subject.job].attempt
+        incident.nodes = [subject.node] if subject.node else []
         self.add(incident, now)
         return incident
 

@@ -19,9 +19,12 @@ def job_stop(state: JobState, *, hangs: bool, policy: Policy, now: float) -> Job
     elif state.failed_t is not None and state.synchronous:
         kind = "failed"
         since = state.failed_t
-    elif hangs or state.recalled_hang or _never_resumed(state, policy.init_seconds, now):
+    elif hangs or state.recalled_hang:
         kind = "hang"
         since = state.moved_t
+    elif state.phase == "end" and state.job.launcher:  # its allocation ends with its last rank
+        kind = "finished"
+        since = state.phase_t
     elif _is_quiet(state, policy, now):
         kind = "quiet"
         since = max(state.progress_t, 0.0)  # a restarted witness knows of no progress
@@ -32,6 +35,7 @@ def job_stop(state: JobState, *, hangs: bool, policy: Policy, now: float) -> Job
         incarnation=state.incarnation,
         seconds=round(max(0.0, now - since), 3),
         step_seconds=state.steps.value or 0.0,
+        ranks_left=state.size - len(state.exits) if state.knows_exits else None,
     )
 
 
@@ -45,9 +49,3 @@ def _is_quiet(state: JobState, policy: Policy, now: float) -> bool:
     is_busy = state.reported and state.phase not in ("idle", "end")
     since = state.began_t if state.progress_t == NEVER else state.progress_t
     return is_busy and now >= since + pause_seconds(policy, state.steps.value or 0.0)
-
-
-def _never_resumed(state: JobState, init_seconds: float, now: float) -> bool:
-    """Return whether a job that used to report steps has reported nothing since its restart."""
-    is_mute = not state.reported and state.attempt > 1 and len(state.steps) > 0
-    return is_mute and now >= state.began_t + state.limit("init", init_seconds)

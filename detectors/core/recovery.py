@@ -1,4 +1,8 @@
-"""Turn a confirmed incident into actions, in their order; `policy` decides what is allowed."""
+"""Turn a confirmed incident into actions, in their order; `policy` decides what is allowed.
+
+How a job restarts is decided in `restart_plans`, and when it needs another order in
+`job_controller`.
+"""
 
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, field
@@ -14,9 +18,10 @@ from detectors.core.action_limits import (
     Safety,
     SafetyState,
 )
-from detectors.core.causality import is_exit
 from detectors.core.crash_loops import FailureCount
+from detectors.core.node_service import NodeService
 from detectors.core.recent_snapshots import RecentSnapshots
+from detectors.core.restart_plans import RestartPlan, RestartPlanner, is_commanded
 from detectors.core.state import JOBS_MAX, ClusterState, JobState
 from outrider.catalogue import FAULTS
 from outrider.config.policy import Policy
@@ -37,10 +42,13 @@ from outrider.incidents import (
     RestartTarget,
     Resume,
     SnapshotTarget,
+    not_released,
     short_hash,
+    still_faulty,
     taken_out,
 )
-from outrider.protocol.wire import ReplayPlan
+from outrider.rank_environment import first_attempt_in, start_of_attempt
+from outrider.recovery.failure_record import FailureRecord
 
 #: A job that starts on a node so long after it was taken out did not start there by chance: the
 #: scheduler has received the order by then.
@@ -67,7 +75,9 @@ class NewestRestart(msgspec.Struct, kw_only=True, omit_defaults=True):
     Attributes:
         decided_t, outcome_t: when it was decided, and when its `outcome` came; seconds on the
             leader's clock.
-        error: why it failed.
+        error: why it failed; `error_code`: the same as one word.
+        causes: the incidents for which a restart of this attempt was ordered, now or before.
+        offered: the scheduler's idle nodes and the job's state there, when it was ordered.
     """
 
     attempt: int
@@ -78,6 +88,9 @@ class NewestRestart(msgspec.Struct, kw_only=True, omit_defaults=True):
     refused: str | None = None
     outcome: str | None = None
     error: str = ""
+    error_code: str = ""
+    causes: tuple[str, ...] = ()
+    offered: tuple[str, ...] = ()
 
 
 @dataclass(slots=True)
@@ -88,22 +101,6 @@ class PlannedAction:
     target: ActionTarget
     jobs: list[str] = field(default_factory=list)
     nodes: list[str] = field(default_factory=list)
-
-
-@dataclass(slots=True)
-class RestartPlan:
-    """Which slots of a job move, and from which snapshot it resumes.
-
-    Attributes:
-        rule: `newest` (the emergency snapshot if it is committed in time), `last_good` (none from
-            the time of the fault) or `previous` (one before the newest: the job failed again and
-            again without a new one).
-        replay: the steps that it runs again, or skips.
-    """
-
-    replace: tuple[Replace, ...]
-    rule: str
-    replay: ReplayPlan | None = None
 
 
 class OrderedAction(msgspec.Struct, frozen=True, kw_only=True):
@@ -145,7 +142,8 @@ class RecoveryState(TypedDict):
         loops: number of committed, failed, and last attempt of each job.
         lost, counted: of the mass-failure brake.
         actions: as `OrderedAction.to_json` returns them.
-        restarts: job -> its `NewestRestart`.
+        restarts: job -> its `NewestRestart`; `records`: its `FailureRecord`.
+        drained, confirmed_t: as in `NodeService`.
     """
 
     fence: int
@@ -162,64 +160,9 @@ class RecoveryState(TypedDict):
     actions: NotRequired[list[list[Any]]]
     released: NotRequired[dict[str, int]]
     restarts: NotRequired[dict[str, object]]
-
-
-class Spares:
-    """Spare nodes. A spare is claimed once, and is free again only after a release.
-
-    Attributes:
-        claimed: spare -> incident that uses it.
-        refilled: repaired node that is a spare now -> the spare that took its slot.
-    """
-
-    def __init__(self, names: tuple[str, ...]) -> None:
-        self.configured = names
-        self.claimed: dict[str, str] = {}
-        self.refilled: dict[str, str] = {}
-
-    @property
-    def names(self) -> tuple[str, ...]:
-        """The nodes of the pool, in use or not."""
-        if not self.refilled:
-            return self.configured
-        return tuple(dict.fromkeys((*self.configured, *self.refilled)))
-
-    def refill(self, node: str, incident: str) -> None:
-        """Make a repaired node a spare, in place of one that its incident has used up."""
-        replaced = set(self.refilled.values())
-        used = [
-            name for name, by in self.claimed.items() if by == incident and name not in replaced
-        ]
-        if not used or used[0] == node:
-            return
-        if node not in self.names:
-            self.refilled[node] = used[0]
-        elif node in self.claimed:  # it was a spare in use: its successor owes what it owed
-            self.claimed[used[0]] = self.claimed[node]
-            self.refilled = {
-                name: used[0] if spare == node else spare for name, spare in self.refilled.items()
-            }
-
-    def give_back(self, node: str) -> None:
-        """End the claim on a spare. An unused node that stood in for it leaves the pool."""
-        self.claimed.pop(node, None)
-        self.refilled = {
-            name: spare
-            for name, spare in self.refilled.items()
-            if spare != node or name in self.claimed
-        }
-
-    def claim(self, incident: str, free: list[str]) -> str | None:
-        """Claim the first free spare. Return None if there is none."""
-        name = next(iter(free), None)
-        if name is not None:
-            self.claimed[name] = incident
-        return name
-
-
-def is_commanded(incident: Incident) -> bool:
-    """Return whether an incident is an operator's restart; its `members` are the nodes to leave."""
-    return incident.reason_code == "command"
+    records: NotRequired[dict[str, object]]
+    drained: NotRequired[dict[str, str]]
+    confirmed_t: NotRequired[dict[str, float]]
 
 
 def affected_jobs(incident: Incident, cluster: ClusterState) -> list[JobState]:
@@ -240,22 +183,19 @@ def affected_jobs(incident: Incident, cluster: ClusterState) -> list[JobState]:
 def plan_actions(
     incident: Incident,
     cluster: ClusterState,
+    jobs: list[JobState],
     restarts: dict[str, RestartPlan],
-    ordered: set[str],
-    earlier: Collection[Incident] = (),
-    saved: Collection[str] = (),
+    snapshots: list[PlannedAction],
+    nodes: list[str],
 ) -> list[PlannedAction]:
-    """Return the actions that the incident's response means, in their order.
+    """Return the actions that the response of a confirmed incident means, in their order.
 
     Args:
-        incident: confirmed.
-        restarts: job -> how it restarts; a job that is missing fails again and again.
-        ordered: jobs whose restart was ordered before; nothing more is asked of them.
-        earlier: other incidents from which its jobs are recovering.
-        saved: jobs that need no further snapshot.
+        jobs: those for which something is still to be ordered.
+        restarts: job -> how it restarts; one that is missing does not, and operators are paged.
+        snapshots: of the jobs that need one.
+        nodes: those that a restart takes out of service.
     """
-    jobs = [state for state in affected_jobs(incident, cluster) if state.name not in ordered]
-    snapshots = (_snapshot(one, (incident, *earlier)) for one in jobs if one.name not in saved)
     plan: list[PlannedAction] = []
     response = incident.response
     state_after = FAULTS[incident.fault].training_state
@@ -266,9 +206,9 @@ def plan_actions(
             restarted = [state for state in jobs if state.name in restarts]
             if state_after != "corrupted" and incident.details.replay is None:
                 plan += snapshots
-            plan += [_on_node("quarantine", node, cluster) for node in taken_out(incident)]
+            plan += [_on_node("quarantine", node, cluster) for node in nodes]
             plan += [_restart(state, restarts[state.name]) for state in restarted]
-            if len(restarted) < len(jobs) or not (plan or ordered):
+            if len(restarted) < len(jobs) or not (plan or restarts):
                 plan.append(_page(incident))
         case "drain":
             plan += [_on_node("drain", node, cluster) for node in incident.nodes]
@@ -288,6 +228,8 @@ def plan_actions(
                 plan += [_restart(state, RestartPlan((), "newest")) for state in jobs]
         case _:
             pass
+    if incident.details.outage is not None:  # the outage's first incident has the alert
+        return [item for item in plan if item.action != "page"]
     return plan
 
 
@@ -324,9 +266,30 @@ def _restart(state: JobState, plan: RestartPlan) -> PlannedAction:
         replace=plan.replace,
         resume=Resume(rule=plan.rule),
         replay=plan.replay or msgspec.UNSET,
+        placement=plan.placement or msgspec.UNSET,
     )
     nodes = sorted({item.to for item in plan.replace if item.to})
     return PlannedAction("restart", target, [state.name], nodes)
+
+
+def _predecessors(
+    item: PlannedAction, earlier: list[Action], cluster: ClusterState
+) -> tuple[str, ...]:
+    """Return the decision ids of the actions that one must wait for.
+
+    One job's restart does not wait for another's, whose pods may never end. Nor does a restart
+    within its allocation wait for a quarantine: it needs no scheduler, which may be down.
+    """
+    passed = {"page", "restart"}
+    if isinstance(target := item.target, RestartTarget) and target.placement:
+        spares = cluster.jobs[target.job].job.spares
+        if target.replace and all(move.to in spares for move in target.replace):
+            passed.add("quarantine")
+    return tuple(
+        action.decision_id
+        for action in earlier
+        if action.refused is None and action.action not in passed
+    )
 
 
 def _page(incident: Incident) -> PlannedAction:
@@ -342,10 +305,7 @@ class Recovery:
 
     Attributes:
         actions: decision id -> ordered action.
-        quarantined: node out of service -> incident that took it out.
-        replaced: job -> (attempt, slots that its restart moves).
         restarts: job -> its newest restart that was ordered or refused.
-        failures: job -> how often it has failed without progress.
         held: incidents whose actions a brake, a pause or a maintenance holds back; tried again when
             that is over.
     """
@@ -356,17 +316,13 @@ class Recovery:
         self.fence = fence
         self.safety = Safety.from_policy(fleet, policy)
         self.guard = Guard(policy, domains=self.safety.domains)
-        self.spares = Spares(fleet.spares)
         self.brake = MassBrake(policy, len(fleet.nodes))
+        self.nodes = NodeService(cluster, self.safety)
+        self.spares = self.nodes.spares
+        self.quarantined = self.nodes.quarantined
+        self.planner = RestartPlanner(policy, cluster, self.nodes)
         self.actions: dict[str, OrderedAction] = {}
-        self.quarantined: dict[str, str] = {}
-        #: Node -> when it was last returned to service.
-        self.released_t: dict[str, float] = {}
-        #: Node -> fence of its last release.
-        self.released_fence: dict[str, int] = {}
-        self.replaced: dict[str, tuple[int, tuple[Replace, ...]]] = {}
         self.restarts: dict[str, NewestRestart] = {}
-        self.failures: dict[str, FailureCount] = {}
         self.held: dict[str, None] = {}
         self._snapshots = RecentSnapshots()
 
@@ -384,67 +340,72 @@ class Recovery:
         suspected: set[str],
         now: float,
         incidents: Mapping[str, Incident] | None = None,
+        *,
+        waiting: Collection[str] = (),
+        only: JobState | None = None,
     ) -> list[Action]:
         """Order the actions of an incident, or record their refusal.
 
         Args:
             suspected: nodes of other open incidents; they are no spares now.
             incidents: all, by their ids.
+            waiting: jobs that a restart could not help now.
+            only: order the restart of this job alone, also if it was ordered before.
         """
+        incidents = incidents or {}
         is_new = incident.id not in self.brake.counted
         self.guard.hold_until = max(self.guard.hold_until, self.brake.count(incident, now))
         if is_new and incident.response == "restart" and taken_out(incident):
             self.guard.node_lost_t = now
-        unfit = self._unfit(incident, suspected, now)
-        claims_before = dict(self.spares.claimed)
-        restarts = (
-            self._plan_restarts(incident, unfit, now) if incident.response == "restart" else {}
-        )
-        ordered = {job for job, plan in restarts.items() if self._was_ordered(incident, job, plan)}
-        earlier = self._under_way(incident, incidents or {})
-        saved = {job for job in incident.jobs if self._is_saved(incident, job, restarts, now)}
-        plan = plan_actions(incident, self.cluster, restarts, ordered, earlier, saved)
+        jobs = [only] if only is not None else affected_jobs(incident, self.cluster)
+        restarts: dict[str, RestartPlan] = {}
+        if incident.response == "restart":
+            ready = [state for state in jobs if state.name not in waiting]
+            unfit = self.unfit(incident, suspected, now)
+            restarts = self._plan_restarts(incident, ready, unfit, incidents, now)
+        nodes = still_faulty(incident)
+        if only is None:
+            jobs = [state for state in jobs if not self._was_ordered(incident, state, restarts)]
+        elif self._has_order(only):
+            nodes = [node for node in nodes if node not in self.quarantined]
+        snapshots = [
+            _snapshot(state, (incident, *self.earlier_causes(state, incidents)))
+            for state in jobs
+            if not (only and self._has_order(state))
+            and not self._is_saved(incident, state.name, restarts, now)
+        ]
+        plan = plan_actions(incident, self.cluster, jobs, restarts, snapshots, nodes)
         if not plan:
             return []
+        first_orders = {state.name for state in jobs if not self._has_order(state)}
+        is_repeated = only is not None and not first_orders
         actions: list[Action] = []
-        after: tuple[str, ...] = ()
         for item in plan:
             if item.action in DRASTIC or item.action == "snapshot":
                 # One number each: what a rank still writes under the snapshot's number must be
                 # outdated once the next attempt runs.
                 self.fence += 1
             incident.fence = self.fence
-            action = self._decide(incident, item, after, now)
+            action = self._decide(incident, item, _predecessors(item, actions, self.cluster), now)
             actions.append(action)
-            if isinstance(item.target, SnapshotTarget):
-                self._snapshots.add(item.target.job, now)
-            if isinstance(item.target, RestartTarget):
-                restart = NewestRestart(
-                    attempt=item.target.attempt,
-                    incident=incident.id,
-                    decided_t=now,
-                    decision_id=action.decision_id,
-                    refused=action.refused,
-                )
-                self._note_restart(item.target.job, restart)
-            if action.refused is None:
-                incident.actions.append(action.decision_id)
-                self.actions[action.decision_id] = OrderedAction(
-                    decision_id=action.decision_id,
-                    incident=action.incident,
-                    action=action.action,
-                    t=action.t,
-                    fence=action.fence,
-                    node=action.node,
-                    job=action.job if action.action == "restart" else None,
-                    replace=action.replace,
-                )
-                # One job's restart must not wait for another's, whose pods may never end.
-                if item.action not in ("page", "restart"):
-                    after = (*after, action.decision_id)
-                self._remember(incident, item, now)
-        self._settle(incident, actions, claims_before, now)
+            self._remember(incident, action, now)
+        if not is_repeated:
+            self._count(incident, actions, first_orders, now)
+        self._note_refusals(incident, actions, now)
         return actions
+
+    def save(self, incident: Incident, state: JobState, now: float) -> Action:
+        """Order a snapshot of a job that goes on training, or record its refusal."""
+        self.fence += 1
+        incident.fence = self.fence
+        action = self._decide(incident, _snapshot(state, ()), (), now)
+        self._remember(incident, action, now)
+        return action
+
+    def _has_order(self, state: JobState) -> bool:
+        """Return whether a restart of a job's present attempt was ordered, whatever came of it."""
+        restart = self.newest_restart(state)
+        return restart is not None and bool(restart.causes)
 
     def _is_saved(
         self, incident: Incident, job: str, restarts: dict[str, RestartPlan], now: float
@@ -456,15 +417,6 @@ class Recovery:
             return True
         restart = _restart(self.cluster.jobs[job], restarts[job])
         return self._refusal(incident, restart, now) is not None
-
-    def _under_way(self, incident: Incident, incidents: Mapping[str, Incident]) -> list[Incident]:
-        """Return the incidents for which the present attempts of an incident's jobs lose nodes."""
-        ids = set()
-        for state in affected_jobs(incident, self.cluster):
-            attempt, moved = self.replaced.get(state.name, (-1, ()))
-            if attempt == state.attempt:
-                ids |= {self.quarantined.get(item.from_, "") for item in moved}
-        return [incidents[one] for one in ids if one in incidents]
 
     def limit_to_spares(self, incident: Incident, suspected: set[str], now: float) -> None:
         """Page instead of restarting where too few spares are free to replace a lost rack.
@@ -495,13 +447,11 @@ class Recovery:
         A lost rack or switch needs one spare for each node, a drain one besides those of the
         `draining` incidents before it.
         """
-        unfit = self._unfit(incident, suspected, now)
+        unfit = self.unfit(incident, suspected, now)
         jobs = affected_jobs(incident, self.cluster)
         own = {name for state in jobs for name in state.job.spares} - unfit
-        free = len(own | set(self._free(unfit)))
-        moved = {
-            item.from_ for name in incident.jobs for item in self.replaced.get(name, (0, ()))[1]
-        }
+        free = len(own | set(self.nodes.free_spares(unfit)))
+        moved = {move.from_ for state in jobs for move in self.planner.ordered_moves(state)}
         members = incident.details.members or ()
         need = sum(node not in moved for node in members) or 1 + draining
         return (need, free) if need > free else None
@@ -510,41 +460,21 @@ class Recovery:
         """Return every node that a recovery of the incident could give a slot."""
         names = {*self.spares.names, *self.spares.claimed}
         for job in incident.jobs.keys() & self.cluster.jobs.keys():
-            names.update(self.cluster.jobs[job].job.spares)
-            names.update(item.to for item in self.replaced.get(job, (0, ()))[1] if item.to)
+            state = self.cluster.jobs[job]
+            names.update(state.job.spares)
+            names.update(move.to for move in self.planner.ordered_moves(state) if move.to)
         return names
 
-    def _free(self, unfit: set[str]) -> list[str]:
-        """Return the spares that can take a slot, best first: no job runs on them."""
-        names = [
-            name
-            for name in self.spares.names
-            if name not in self.spares.claimed and name not in unfit
-        ]
-        return [name for name in names if self._is_idle(name)]
-
-    def _is_idle(self, node: str) -> bool:
-        """Return whether a node is still in the fleet, and no job runs on it."""
-        return node in self.cluster.row and not self.cluster.jobs_on(node)
-
-    def _unused(self, incident: Incident) -> list[str]:
-        """Return the spares that an incident claimed for a restart that did not use them."""
-        return [
-            name
-            for name, by in self.spares.claimed.items()
-            if by == incident.id and self._is_idle(name) and not self.moving_to(name)
-        ]
-
-    def _unfit(self, incident: Incident, suspected: set[str], now: float) -> set[str]:
-        """Return the nodes that must not take a slot now."""
-        spares = self.possible_spares(incident)
-        return suspected | set(incident.nodes) | self._out_of_service(spares, now)
-
-    def _out_of_service(self, nodes: Iterable[str], now: float) -> set[str]:
-        return {one for one in nodes if one in self.quarantined or self.safety.is_unfit(one, now)}
+    def unfit(self, incident: Incident, suspected: set[str], now: float) -> set[str]:
+        """Return the nodes that must not take a slot in a recovery from the incident."""
+        own = not_released(incident, incident.nodes)
+        return suspected.union(own, self.nodes.unfit(self.possible_spares(incident), now))
 
     def _refusal(self, incident: Incident, item: PlannedAction, now: float) -> str | None:
         """Return why an action is refused; None: it is allowed."""
+        is_amended = isinstance(item.target, RestartTarget) and self._has_order(
+            self.cluster.jobs[item.target.job]
+        )
         refused = self.guard.refuses(
             item.action,
             incident=incident.id,
@@ -554,6 +484,7 @@ class Recovery:
             now=now,
             in_place=item.action == "restart" and not taken_out(incident),
             commanded=is_commanded(incident),
+            is_amended=is_amended,
         )
         if refused is None and item.action in DRASTIC:
             refused = incident.details.short_of_spares
@@ -602,49 +533,80 @@ class Recovery:
 
     def _spares_used_up(self, now: float) -> bool:
         """Return whether the site has spares but none is free."""
-        unfit = self._out_of_service(self.spares.names, now)
-        return self.policy.drain_needs_spare and bool(self.spares.names) and not self._free(unfit)
+        if not (self.policy.drain_needs_spare and self.spares.names):
+            return False
+        return not self.nodes.free_spares(self.nodes.unfit(self.spares.names, now))
 
-    def _remember(self, incident: Incident, item: PlannedAction, now: float) -> None:
-        match item.target:
-            case NodeTarget(node=node) if item.action in ("quarantine", "drain"):
-                # An amended recovery orders it again; that counts once.
-                if self.quarantined.get(node) != incident.id:
-                    self.safety.offenders.add(node, now)
-                if item.action == "quarantine":
-                    self.quarantined[node] = incident.id
-            case RestartTarget(job=job, attempt=attempt, replace=replace):
-                self.replaced[job] = (attempt, replace)
-                incident.restarted[job] = attempt
-            case _:
-                pass
-
-    def _was_ordered(self, incident: Incident, job: str, plan: RestartPlan) -> bool:
-        """Return whether this incident ordered the same restart before."""
-        attempt = self.cluster.jobs[job].attempt
-        same = self.replaced.get(job) == (attempt, plan.replace)
-        return same and incident.restarted.get(job) == attempt
-
-    def _settle(
-        self, incident: Incident, actions: list[Action], claims_before: dict[str, str], now: float
-    ) -> None:
-        """Count what was ordered, give back unused spares, and note what must be tried again."""
-        restarts = [
-            action for action in actions if action.action == "restart" and action.refused is None
-        ]
-        used = {item.to for action in restarts for item in action.replace}
-        self.spares.claimed = {
-            name: by
-            for name, by in self.spares.claimed.items()
-            if name in claims_before or name in used
-        }
-        if any(action.refused is None and action.action in DRASTIC for action in actions):
-            self.guard.count(
-                sorted(action.job for action in restarts if action.job),
-                incident.nodes,
-                now,
-                drain=incident.response == "drain",
+    def _remember(self, incident: Incident, action: Action, now: float) -> None:
+        """Keep what later decisions need of an action or its refusal."""
+        target = action.target
+        if isinstance(target, SnapshotTarget):
+            self._snapshots.add(target.job, now)
+        if isinstance(target, RestartTarget):
+            restart = NewestRestart(
+                attempt=target.attempt,
+                incident=incident.id,
+                decided_t=now,
+                decision_id=action.decision_id,
+                refused=action.refused,
+                causes=() if action.refused else (incident.id,),
+                offered=tuple(sorted(self.nodes.schedulers.offer(self.cluster.jobs[target.job]))),
             )
+            self._note_restart(target.job, restart)
+        if action.refused is not None:
+            return
+        incident.actions.append(action.decision_id)
+        self.actions[action.decision_id] = OrderedAction(
+            decision_id=action.decision_id,
+            incident=action.incident,
+            action=action.action,
+            t=action.t,
+            fence=action.fence,
+            node=action.node,
+            job=action.job if action.action == "restart" else None,
+            replace=action.replace,
+        )
+        if isinstance(target, RestartTarget):
+            incident.restarted[target.job] = target.attempt
+            self._claim_spares(incident, target)
+        elif action.node and action.action in ("quarantine", "drain"):
+            # An amended recovery orders it again; that counts once.
+            if self.quarantined.get(action.node) != incident.id:
+                self.safety.offenders.add(action.node, now)
+            out = self.quarantined if action.action == "quarantine" else self.nodes.drained
+            out[action.node] = incident.id
+
+    def _claim_spares(self, incident: Incident, restart: RestartTarget) -> None:
+        """Claim the site's spares that a restart uses, and free those that it has given up."""
+        before = self.planner.ordered_moves(self.cluster.jobs[restart.job])
+        self.planner.replaced[restart.job] = (restart.attempt, restart.replace)
+        for spare in {move.to for move in restart.replace}.intersection(self.spares.names):
+            self.spares.claimed.setdefault(str(spare), incident.id)
+        for move in before:
+            is_back = all(move.from_ != newer.from_ for newer in restart.replace)
+            if is_back and move.to and not self.planner.moving_to(move.to):
+                self.spares.claimed.pop(move.to, None)
+
+    def _was_ordered(
+        self, incident: Incident, state: JobState, restarts: dict[str, RestartPlan]
+    ) -> bool:
+        """Return whether this incident has ordered the same restart of a job before."""
+        plan = restarts.get(state.name)
+        is_same = plan is not None and set(plan.replace) == set(self.planner.ordered_moves(state))
+        return is_same and incident.restarted.get(state.name) == state.attempt
+
+    def _count(
+        self, incident: Incident, actions: list[Action], first_orders: set[str], now: float
+    ) -> None:
+        """Count what was ordered towards the limits; all orders for one attempt are one restart."""
+        ordered = [action for action in actions if action.refused is None]
+        if any(action.action in DRASTIC for action in ordered):
+            restarted = {action.job for action in ordered if action.action == "restart"}
+            jobs = sorted(first_orders & restarted)
+            self.guard.count(jobs, incident.nodes, now, drain=incident.response == "drain")
+
+    def _note_refusals(self, incident: Incident, actions: list[Action], now: float) -> None:
+        """Note what waits for a spare, an approval or the end of a hold."""
         for action in actions:
             if action.action == "drain" and _begins(action.refused, NO_SPARE):
                 incident.details.short_of_spares = action.refused
@@ -660,16 +622,19 @@ class Recovery:
     # --- how a job restarts ---
 
     def _plan_restarts(
-        self, incident: Incident, unfit: set[str], now: float
+        self,
+        incident: Incident,
+        jobs: list[JobState],
+        unfit: set[str],
+        incidents: Mapping[str, Incident],
+        now: float,
     ) -> dict[str, RestartPlan]:
+        """Return the plan of each job that may restart; the others are in a crash loop."""
         plans = {}
-        spares: dict[str, str | None] = {}
-        limit = self.policy.crash_loop_attempts
-        for state in affected_jobs(incident, self.cluster):
-            count = self.failures.setdefault(state.name, FailureCount())
-            unseen_seconds = 0.0 if state.reported else now - state.began_t
-            count.add_failure(state.attempt, unseen_seconds)
-            if limit and count.failures > limit + 1:
+        taken: dict[str, str] = {}
+        for state in jobs:
+            count = self.count_failure(state, now)
+            if self.planner.is_crash_loop(state.name):
                 incident.details.crash_loop = CrashLoop(
                     job=state.name, failures=count.failures, committed=count.committed
                 )
@@ -679,73 +644,33 @@ class Recovery:
                 )
                 self._note_restart(state.name, restart)
                 continue
-            rule = "previous" if limit and count.failures > limit else "newest"
-            # An error of the storage that a rank printed does not spoil its state.
-            if FAULTS[incident.fault].training_state == "corrupted" and (
-                incident.fault == "job.loss_nan" or not is_exit(incident)
-            ):
-                rule = "last_good"
-            replace = self._replace(incident, state, unfit, spares)
-            replay = incident.details.replay
-            plans[state.name] = RestartPlan(replace, "last_good" if replay else rule, replay)
+            causes = [incident, *self.earlier_causes(state, incidents)]
+            plan = plans[state.name] = self.planner.plan(state, causes, unfit, now, taken)
+            taken |= {
+                move.from_: move.to
+                for move in plan.replace
+                if move.to and move.to not in state.job.spares
+            }
         return plans
 
-    def _replace(
-        self, incident: Incident, state: JobState, unfit: set[str], spares: dict[str, str | None]
-    ) -> tuple[Replace, ...]:
-        """Return all slots of this attempt that move: those of a recovery under way, and new ones.
+    def count_failure(self, state: JobState, now: float) -> FailureCount:
+        """Count the failure of a job's present attempt, once however often it is reported."""
+        count = self.planner.failures.setdefault(state.name, FailureCount())
+        count.add_failure(state.attempt, 0.0 if state.reported else now - state.began_t)
+        return count
 
-        Args:
-            spares: lost node -> its spare; jobs that shared the node share the spare.
-
-        A node that waits in the job's own allocation comes first: its launchers restart the job
-        there without the scheduler.
-        """
-        attempt, before = self.replaced.get(state.name, (-1, ()))
-        replace = list(before) if attempt == state.attempt else []
-        out = set(incident.details.members or () if is_commanded(incident) else taken_out(incident))
-        own = [name for name in state.job.spares if name not in {item.to for item in replace}]
-
-        # The job started again without the spares that an earlier restart claimed for it.
-        again = incident.restarted.get(state.name, state.attempt) < state.attempt
-        left_over = self._unused(incident) if again else []
-
-        def spare_for(node: str, unfit: set[str]) -> str | None:
-            if fit := [name for name in own if name not in unfit]:
-                own.remove(fit[0])
-                if fit[0] in self.spares.names:  # also one of the site's, and not free any more
-                    self.spares.claim(incident.id, fit)
-                return fit[0]
-            if node not in spares:
-                unused = [name for name in left_over if name not in {*unfit, *spares.values()}]
-                spares[node] = self.spares.claim(incident.id, [*unused, *self._free(unfit)])
-            return spares[node]
-
-        for index, item in enumerate(replace):
-            if item.to in unfit:  # the spare itself is lost: another one takes the slot
-                spare = spare_for(str(item.to), unfit)
-                replace[index] = msgspec.structs.replace(item, to=spare)
-        moved = {item.slot for item in replace}
-        for node in sorted(out):
-            slots = [slot for slot in state.node_ranks.get(node, ()) if slot not in moved]
-            spare = spare_for(node, unfit | out) if slots else None
-            replace += [Replace(slot=slot, from_=node, to=spare) for slot in slots]
-        suspect = incident.details.replay.node if incident.details.replay else None
-        slots = [slot for slot in state.node_ranks.get(suspect or "", ()) if slot not in moved]
-        # Its node may well be healthy: without a spare, the job does not wait for another one.
-        if suspect and slots and (spare := spare_for(suspect, unfit | {suspect})):
-            replace += [Replace(slot=slot, from_=suspect, to=spare) for slot in slots]
-        return tuple(replace)
-
-    def moving_to(self, node: str) -> list[JobState]:
-        """Return the jobs whose recovery under way moves a slot to `node`."""
+    def earlier_causes(self, state: JobState, incidents: Mapping[str, Incident]) -> list[Incident]:
+        """Return the incidents for which a restart of a job's present attempt was ordered."""
+        restart = self.newest_restart(state)
         return [
-            self.cluster.jobs[job]
-            for job, (attempt, items) in sorted(self.replaced.items())
-            if job in self.cluster.jobs
-            and self.cluster.jobs[job].attempt == attempt
-            and any(item.to == node for item in items)
+            incidents[name] for name in (restart.causes if restart else ()) if name in incidents
         ]
+
+    def why_refused(
+        self, incident: Incident, state: JobState, plan: RestartPlan, now: float
+    ) -> str | None:
+        """Return why a restart would be refused now; None: it is allowed."""
+        return self._refusal(incident, _restart(state, plan), now)
 
     def follow_fence(self, fence: int) -> None:
         """Continue above the fence of an attempt that launchers started by their own decision.
@@ -760,10 +685,11 @@ class Recovery:
         """Keep a decision on a restart; a refusal does not take back an order under way."""
         known = self.restarts.get(job)
         is_ordered = known is not None and known.refused is None and known.outcome in (None, "done")
-        if restart.refused is None or not (
-            is_ordered and known and known.attempt == restart.attempt
-        ):
-            self.restarts[job] = restart
+        if known is not None and known.attempt == restart.attempt:
+            if is_ordered and restart.refused is not None:
+                return
+            restart.causes = tuple(dict.fromkeys((*known.causes, *restart.causes)))
+        self.restarts[job] = restart
 
     def newest_restart(self, state: JobState) -> NewestRestart | None:
         """Return what was decided last on a restart of the job's present attempt."""
@@ -782,7 +708,10 @@ class Recovery:
         if restart is not None and restart.decision_id == result.decision_id:
             restart.outcome = result.outcome
             restart.error = result.detail.error or result.detail.reason_code or ""
+            restart.error_code = result.detail.reason_code or ""
             restart.outcome_t = now
+            if restart.error_code == "no_spare":
+                self.planner.lacks_nodes[job] = restart.attempt
 
     def derive_restarts(self, incidents: Iterable[Incident]) -> None:
         """Find the newest restarts in the open incidents that an earlier version stored."""
@@ -800,15 +729,31 @@ class Recovery:
                         refused=refused,
                     )
                     self._note_restart(job, restart)
-            for action in map(self.actions.get, incident.actions):
-                if action is not None and action.job in incident.restarted:
-                    self.restarts[action.job] = NewestRestart(
-                        attempt=incident.restarted[action.job],
-                        incident=incident.id,
-                        decided_t=incident.changed_t,
-                        decision_id=action.decision_id,
-                        outcome=(incident.details.results or {}).get("restart"),
-                    )
+            # Version 1 has no actions, and may not say which jobs were restarted.
+            actions = filter(None, map(self.actions.get, incident.actions))
+            decisions = {action.job: action.decision_id for action in actions}
+            has_acted = incident.response == "restart" and incident.actions
+            ordered = incident.restarted or (
+                incident.jobs if has_acted and not incident.held_back else {}
+            )
+            for job, attempt in ordered.items():
+                self.restarts[job] = NewestRestart(
+                    attempt=attempt,
+                    incident=incident.id,
+                    decided_t=incident.changed_t,
+                    decision_id=decisions.get(job, ""),
+                    outcome=(incident.details.results or {}).get("restart"),
+                )
+
+    def derive_causes(self, incidents: Iterable[Incident]) -> None:
+        """Complete the restarts and the open incidents that a version before 4 has stored."""
+        fences = self.nodes.released_fence
+        for incident in incidents:
+            released = [node for node in incident.nodes if fences.get(node, 0) > incident.fence > 0]
+            incident.details.released = released or None
+        for restart in self.restarts.values():
+            if restart.refused is None:
+                restart.causes = (restart.incident,)
 
     def snapshot_committed(self, job: str, step: int) -> bool:
         """Note a committed snapshot: a job that makes progress is in no crash loop.
@@ -816,57 +761,53 @@ class Recovery:
         Returns:
             Whether failures were counted until now.
         """
-        is_known = job in self.failures or job in self.cluster.jobs
-        if not is_known and len(self.failures) >= JOBS_MAX:
+        is_known = job in self.planner.failures or job in self.cluster.jobs
+        if not is_known and len(self.planner.failures) >= JOBS_MAX:
             return False
-        return self.failures.setdefault(job, FailureCount()).note_snapshot(step)
+        return self.planner.failures.setdefault(job, FailureCount()).note_snapshot(step)
 
     def note_steps(self, steps: Mapping[str, tuple[int, int]], now: float) -> None:
         """Note the attempt and the newest step of running jobs, as a witness sees them."""
         for job, (attempt, step) in steps.items():
             state = self.cluster.jobs.get(job)
             if state is not None and state.attempt == attempt and not state.ended:
-                self.failures.setdefault(job, FailureCount()).note_step(attempt, step, now)
+                self.planner.failures.setdefault(job, FailureCount()).note_step(attempt, step, now)
 
     def forget(self, job: str) -> bool:
         """Forget a job that ended. Return whether anything was known of it."""
-        failures = self.failures.pop(job, None)
-        replaced = self.replaced.pop(job, None)
-        restart = self.restarts.pop(job, None)
-        return failures is not None or replaced is not None or restart is not None
+        planner = self.planner
+        planner.lacks_nodes.pop(job, None)
+        tables = (planner.failures, planner.replaced, planner.records, self.restarts)
+        return [table.pop(job, None) for table in tables] != [None] * len(tables)
 
-    def reject_spares(self, incident: Incident, action: OrderedAction) -> bool:
-        """Set the spares of a restart aside that failed their check.
-
-        Returns:
-            Whether to try again with others.
-        """
-        names = {item.to for item in action.replace if item.to}
-        self.safety.unfit_spares |= dict.fromkeys(sorted(names))
-        for name in names:
+    def reject_spares(self, action: OrderedAction, unfit: Iterable[str | None] | None) -> None:
+        """Set spares aside that failed their check. `unfit` None: all that the restart named."""
+        named = {move.to for move in action.replace}
+        for name in sorted(filter(None, named if unfit is None else named.intersection(unfit))):
+            self.safety.unfit_spares[name] = None
             self.spares.claimed.pop(name, None)
-        return bool(names) and incident.state in OPEN
 
     def release(self, event: OperatorEvent, incidents: dict[str, Incident], now: float) -> Action:
         """Return a node to service. The order waits for those that took the node out."""
         node = event.target
-        self.released_t[node] = now
-        incident = self.quarantined.pop(node, "")
-        incident = incident or next(
+        self.fence += 1
+        incident = self.nodes.release(node, self.fence, now) or next(
             (one.id for one in reversed(incidents.values()) if node in one.nodes), ""
         )
-        self.safety.unfit_spares.pop(node, None)
+        for known in incidents.values():
+            if not_released(known, [node]) and node in (*known.nodes, *taken_out(known)):
+                known.details.released = [*(known.details.released or ()), node]
+        for record in self.planner.records.values():
+            record.forget(node)
         if self.policy.refill_spares:
             self.spares.refill(node, incident)
-        if not self.moving_to(node):
+        if not self.planner.moving_to(node):
             self.spares.give_back(node)
         taken_out_by = [
             action.decision_id
             for action in self.actions.values()
             if action.action in ("quarantine", "drain") and action.node == node
         ]
-        self.fence += 1
-        self.released_fence[node] = self.fence
         return Action(
             t=now,
             decision_id=short_hash("release", node, self.fence),
@@ -880,11 +821,14 @@ class Recovery:
         )
 
     def given_back(self, state: JobState, now: float) -> list[str]:
-        """Return the nodes out of service on which a job was started much later.
+        """Return the nodes out of service on which a scheduler has started a job much later.
 
-        Their scheduler accepts work for them again: an administrator gave them back there. As long
-        as they counted as out of service, their next fault would open no incident.
+        It accepts work for them again: an administrator has returned them there. As long as they
+        counted as out of service, their next fault would open no incident.
         """
+        is_first_in_start = state.attempt == first_attempt_in(start_of_attempt(state.attempt))
+        if state.job.launcher and not is_first_in_start:
+            return []
         taken_out_t = {
             action.node: action.t
             for action in self.actions.values()
@@ -892,8 +836,8 @@ class Recovery:
         }
         return [
             node
-            for node in sorted(state.node_ranks)
-            if node in self.quarantined and now - taken_out_t.get(node, now) >= GIVEN_BACK_SECONDS
+            for node in sorted(self.nodes.out_of_service(state.node_ranks))
+            if now - taken_out_t.get(node, now) >= GIVEN_BACK_SECONDS
         ]
 
     # --- brakes ---
@@ -936,15 +880,18 @@ class Recovery:
             "claimed": dict(self.spares.claimed),
             "refilled": dict(self.spares.refilled),
             "quarantined": dict(self.quarantined),
-            "replaced": msgspec.to_builtins(self.replaced),
+            "replaced": msgspec.to_builtins(self.planner.replaced),
+            "records": msgspec.to_builtins(self.planner.records),
+            "drained": dict(self.nodes.drained),
+            "confirmed_t": dict(self.nodes.confirmed_t),
             "loops": {
                 job: [count.committed, count.failures, count.attempt]
-                for job, count in self.failures.items()
+                for job, count in self.planner.failures.items()
                 if (count.committed, count.attempt) != (-1, -1)
             },
             "restarts": msgspec.to_builtins(self.restarts),
             "held": list(self.held),
-            "released": dict(self.released_fence),
+            "released": dict(self.nodes.released_fence),
             "lost": list(self.brake.lost),
             "counted": list(self.brake.counted),
             "guard": self.guard.snapshot(),
@@ -957,16 +904,20 @@ class Recovery:
         self.fence = max(self.fence, int(state["fence"]))
         self.spares.claimed = dict(state["claimed"])
         self.spares.refilled = dict(state.get("refilled", {}))
-        self.quarantined = dict(state["quarantined"])
-        self.replaced = msgspec.convert(
+        self.quarantined.clear()
+        self.quarantined.update(state["quarantined"])
+        self.nodes.drained = dict(state.get("drained", {}))
+        self.nodes.confirmed_t = dict(state.get("confirmed_t", {}))
+        self.planner.records = msgspec.convert(state.get("records", {}), dict[str, FailureRecord])
+        self.planner.replaced = msgspec.convert(
             state["replaced"], dict[str, tuple[int, tuple[Replace, ...]]]
         )
-        self.failures = {
+        self.planner.failures = {
             job: FailureCount(int(committed), int(failures), int(attempt))
             for job, (committed, failures, attempt) in state["loops"].items()
         }
         self.restarts = msgspec.convert(state.get("restarts", {}), dict[str, NewestRestart])
-        self.released_fence = dict(state.get("released", {}))
+        self.nodes.released_fence = dict(state.get("released", {}))
         self.held = dict.fromkeys(state["held"])
         self.brake.lost = list(state["lost"])
         self.brake.counted = dict.fromkeys(state["counted"])

@@ -23,6 +23,7 @@ from detectors.core.job_starts import DescribedStart, follows_an_end, has_later_
 from detectors.core.table_shares import eviction_candidates
 from detectors.core.topology import Topology, topology_of
 from detectors.core.window import NEVER, Median
+from outrider.config.policy import Policy
 from outrider.fleet import Fleet, Job, Node
 from outrider.fleet_change import FleetChange
 from outrider.incidents import StopKind
@@ -333,12 +334,18 @@ class JobState:
         self.rank_phase_t: dict[int, float] = {}
         #: rank -> (exit code, when).
         self.exits: dict[int, tuple[int, float]] = {}
+        #: False if some may have been reported before the witness was restarted.
+        self.knows_exits = True
         self.exit_keys = ExitKeys(self.name)
         #: When a rank failed, if the job has made no step since.
         self.failed_t: float | None = None
         #: How the attempt ended, and when; None: it has ranks left.
         self.outcome: StopKind | None = None
         self.ended_t = NEVER
+        #: When the first rank that was stopped on purpose was observed to end.
+        self.planned_t = NEVER
+        #: In the council: whether it was ended on purpose, so that no fault of a node concerns it.
+        self.is_inactive = False
         #: Whether it hung when the witness was restarted, and has not moved since.
         self.recalled_hang = False
         #: Whether the witnesses have forgotten it.
@@ -393,6 +400,11 @@ class JobState:
         """Whether every rank of this attempt has ended, so that it cannot hang."""
         return 0 < self.size == len(self.exits)
 
+    @property
+    def is_watched(self) -> bool:
+        """Whether progress is expected: this attempt has reported some, or one before it has."""
+        return self.reported or (self.attempt > 1 and len(self.steps) > 0)
+
     def name_launch(self, launch: str) -> None:
         """Set the submission to which the present attempt belongs."""
         self.launch = launch
@@ -437,6 +449,7 @@ class JobState:
     def recall(self, known: KnownJob, now: float) -> None:
         """Continue with the progress that the engine before this one knew."""
         self.phase, self.phase_t, self.moved_t = known.phase, now, now
+        self.knows_exits = known.stop is None and known.phase != "end"
         self.step = known.step
         self.reported = known.step >= 0 or known.phase is not None
         self.recalled_hang = known.stop == "hang"
@@ -454,6 +467,13 @@ class JobState:
     def limit(self, phase: str, default: float) -> float:
         """Return the seconds without progress that the job allows in a phase."""
         return float(self.limits.get(f"{phase}_s", default))
+
+    def phase_limit(self, phase: str, policy: Policy) -> float:
+        """Return the same with the site's settings: after this time the job is restarted."""
+        own = policy.jobs.get(self.name)
+        if own is not None and own.hang_seconds is not None and phase in ("train", "data"):
+            return own.hang_seconds
+        return self.limit(phase, getattr(policy, f"{phase}_seconds", policy.init_seconds))
 
     def life_of(self, node: str) -> float:
         """Return the latest time at which the job's ranks on `node` were certainly alive, or NEVER.
@@ -547,9 +567,8 @@ class ClusterState:
 
     def jobs_on(self, node: str) -> list[JobState]:
         """Return the jobs with a slot on `node`, except ended ones."""
-        return [
-            state for name in self.node_jobs.get(node, ()) if not (state := self.jobs[name]).ended
-        ]
+        states = map(self.jobs.__getitem__, self.node_jobs.get(node, ()))
+        return [state for state in states if not (state.ended or state.is_inactive)]
 
     def set_rank_gpus(self, node: str, job: str, uuids: Iterable[tuple[int, str]]) -> None:
         """Note on which GPUs a job's ranks on a node train."""

@@ -143,7 +143,7 @@ class WitnessViews(Rule):
         stop = self._stops.get(state.name)
         if stop is None or stop.kind == "quiet" or stop.incarnation != state.incarnation:
             return None
-        return stop.kind
+        return None if stop.kind == "finished" and state.outcome is None else stop.kind
 
     def recall(self, memory: EngineMemory, now: float) -> None:
         """Continue with the progress of the jobs that are still in the same attempt."""

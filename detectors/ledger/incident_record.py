@@ -53,6 +53,7 @@ class IncidentRecord(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tr
         restarts: job -> the attempt that its restart ends.
         standstills: job that stands -> since when, why, and what helps.
         stood: `reason_code` of the standstill of which operators were notified last.
+        out_of_service: nodes that it has taken out, until their release. Its alert lasts as long.
         detection, recovery: seconds by part.
         acknowledged, approved, false_alarm: who said so.
     """
@@ -78,6 +79,7 @@ class IncidentRecord(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tr
     restarts: dict[str, int] = {}
     standstills: dict[str, Standstill] = {}
     stood: str | None = None
+    out_of_service: tuple[str, ...] = ()
     detection: dict[str, float] | None = None
     recovery: dict[str, float] | None = None
     acknowledged: str | None = None

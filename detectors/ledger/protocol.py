@@ -27,6 +27,8 @@ RowState = Literal["pending", "sent", "done", "failed", "dead"]
 SNAPSHOT_TYPE = "job.snapshot.requested"
 #: In place of a node, the address of the orders that the deliverer answers for the schedulers.
 SCHEDULERS = "/schedulers"
+#: Kind of the control with a scheduler's newest answer; its body is a `SchedulerView`.
+SCHEDULER_VIEW = "scheduler"
 
 
 class LedgerError(OutriderError):
@@ -314,7 +316,8 @@ class Origin(msgspec.Struct, frozen=True, kw_only=True):
         what: of maintenance: `node` or `job`.
         wall: ISO time, of a disabled target.
         generation: of a revocation: the newest credential that is refused.
-        nodes: of a job that is being moved: the spares that take its slots.
+        nodes: of a job that is being moved: the spares that take its slots; of the command `move`:
+            the node to leave.
     """
 
     who: str = ""

@@ -5,14 +5,23 @@ Fields that are missing or malformed have their default.
 """
 
 from collections.abc import Iterable, Mapping
-from typing import Any, TypeVar
+from typing import Any, Final, TypeVar
 
 import msgspec
 from msgspec import UNSET, UnsetType
 
 from detectors.core.recovery import NewestRestart
 from outrider.coverage import Coverage
-from outrider.incidents import CrashLoop, Replace, ReplayVerdict, ResultDetail, Standstill
+from outrider.incidents import (
+    CrashLoop,
+    JobCondition,
+    Lifecycle,
+    Replace,
+    ReplayVerdict,
+    ResultDetail,
+    Standstill,
+    shifted,
+)
 from outrider.protocol.wire import UNREADABLE
 from outrider.signals import Subject, valid_part
 
@@ -110,6 +119,7 @@ class IncidentView(msgspec.Struct, frozen=True, kw_only=True, rename={"details":
     approval: ApprovalView | None = None
     standstills: dict[str, Standstill] = {}
     stood: str | None = None
+    out_of_service: tuple[str, ...] = ()
     acknowledged: str | None = None
     false_alarm: str | None = None
     history: tuple[HistoryLine, ...] = ()
@@ -134,7 +144,9 @@ class JobStatus(msgspec.Struct, frozen=True, kw_only=True):
         ended: `ended` or `failed`; None: it runs, or that is unknown.
         heard_s: seconds since a running rank was heard; None: never.
         spares: nodes that wait in its allocation.
-        state: `running`, `standing`, `restarting`, `ended`, `failed` or `unknown`.
+        state: `running`, `standing`, `restarting`, `ended`, `failed`, `queued`, `suspended` or
+            `unknown`.
+        condition: its state as its controller derives it; absent: it simply trains.
         standstill: since when it stands, why, and what helps; absent: it does not.
         began: when its run was first seen, seconds since 1970.
         goodput: share of its GPU time since then that was training; None: it reports no steps.
@@ -146,6 +158,7 @@ class JobStatus(msgspec.Struct, frozen=True, kw_only=True):
     state: str = "unknown"
     heard_s: float | None = None
     spares: tuple[str, ...] = ()
+    condition: JobCondition | UnsetType = UNSET
     standstill: Standstill | UnsetType = UNSET
     began: float | None = None
     goodput: float | None = None
@@ -188,6 +201,7 @@ class JobLine(msgspec.Struct, frozen=True, kw_only=True):
         step_s: duration of the last reported step; `wall`: when it was reported, since 1970.
         phase: of a job that does not run, its state as in `JobStatus`; it has no `step_s` then.
         standing: since when it stands, why, and what helps, as text; None: it does not.
+        condition: the same of a job that is not down, and does not simply train.
         state, began, goodput: as in `JobStatus`.
     """
 
@@ -201,6 +215,7 @@ class JobLine(msgspec.Struct, frozen=True, kw_only=True):
     step_s: float | None = None
     wall: float | None = None
     standing: str | None = None
+    condition: str | None = None
     state: str = "unknown"
     began: float | None = None
     goodput: float | None = None
@@ -303,6 +318,8 @@ class _Safety(msgspec.Struct):
 
 class _Recovery(msgspec.Struct):
     quarantined: dict[str, str] = {}
+    drained: dict[str, str] = {}
+    confirmed_t: dict[str, float] = {}
     claimed: dict[str, str] = {}
     refilled: dict[str, str] = {}
     restarts: dict[str, NewestRestart] = {}
@@ -315,23 +332,49 @@ class _StandingJob(msgspec.Struct):
     quiet_until: float = 0.0
 
 
+#: `JobStatus.state` of a job without an outage, where its ranks alone would suggest another.
+_PLANNED_STATES: Final = {
+    Lifecycle.QUEUED: "queued",
+    Lifecycle.WAITING: "queued",
+    Lifecycle.SUSPENDED: "suspended",
+    Lifecycle.FINISHED: "ended",
+}
+
+
 class CouncilView(msgspec.Struct):
     """The fields of the leader's state that status and console show."""
 
     recovery: _Recovery = msgspec.field(default_factory=_Recovery)
     standstills: dict[str, _StandingJob] = {}
+    conditions: dict[str, JobCondition] = {}
 
     def standing(self, now: float, wall: float) -> dict[str, Standstill]:
         """Return the jobs that stand. `now`: the ledger's clock; `wall`: seconds since 1970."""
         return {
-            job: msgspec.structs.replace(one.shown, since=round(wall - now + one.shown.since, 3))
+            job: shifted(one.shown, wall - now)
             for job, one in self.standstills.items()
             if one.shown is not None
         }
 
+    def with_conditions(
+        self, jobs: Mapping[str, JobStatus], now: float, wall: float
+    ) -> dict[str, JobStatus]:
+        """Return what a witness has seen of its jobs, with what their controller has derived."""
+        found = dict(jobs)
+        for name in self.conditions.keys() & jobs.keys():
+            job, condition = jobs[name], self.conditions[name]
+            if condition.attempt == job.attempt:
+                state = _PLANNED_STATES.get(condition.state) if job.standstill is UNSET else None
+                found[name] = msgspec.structs.replace(
+                    job, condition=shifted(condition, wall - now), state=state or job.state
+                )
+        return found
+
     def awaited(self, now: float) -> set[str]:
-        """Return the jobs that stand and that no operator has dismissed."""
-        return {
+        """Return the jobs that are expected back: down and not dismissed, or in a queue."""
+        queued = (Lifecycle.QUEUED, Lifecycle.SUSPENDED)
+        in_queue = {job for job, condition in self.conditions.items() if condition.state in queued}
+        return in_queue | {
             job
             for job, one in self.standstills.items()
             if one.shown is not None and now >= one.quiet_until

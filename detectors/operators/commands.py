@@ -413,6 +413,34 @@ def restart(job: str, config: Path | None, reason: str) -> None:
 
 
 @click.command()
+@click.argument("job")
+@click.argument("node")
+@config_option
+@reason_option
+def move(job: str, node: str, config: Path | None, reason: str) -> None:
+    """Move the ranks of JOB off NODE: they save their last step, and restart on a spare.
+
+    NODE stays in service. If no node is free, the command fails and the job keeps training.
+    """
+    from detectors.operators.restart_request import request_restart
+
+    if not node.strip():
+        raise click.UsageError("NODE is empty")
+    click.echo(request_restart(_client(config), job, user_name(), reason, without=node))
+
+
+@click.command()
+@click.argument("job")
+@config_option
+@reason_option
+def save(job: str, config: Path | None, reason: str) -> None:
+    """Have JOB write a snapshot now, and wait until it is committed. The job keeps training."""
+    from detectors.operators.restart_request import request_snapshot
+
+    click.echo(request_snapshot(_client(config), job, user_name(), reason))
+
+
+@click.command()
 @click.argument("name")
 @config_option
 @reason_option

@@ -1,7 +1,7 @@
-"""Ask for the restart of a job, and follow the order until it is carried out or has failed."""
+"""Ask for a restart or a snapshot of a job, and follow the order to its outcome."""
 
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from typing import Any, Final, Protocol
 
 from detectors.ledger.views import IncidentView, read_view, read_views
@@ -28,35 +28,77 @@ def request_restart(
     who: str,
     reason: str,
     sleep: Callable[[float], None] = time.sleep,
+    without: str = "",
 ) -> str:
-    """Restart a job, and return a line that says so.
+    """Restart a job, and return a line that says so. `without`: a node that its ranks leave.
 
     Raises:
         OutriderError: the restart was refused, or no one has carried it out.
     """
-    before = _commanded(client, job)
-    client.post("/v1/restart", {"job": job, "who": who, "reason": reason})
-    # The command expires after `RESTART_SECONDS`, so it cannot be carried out after this loop.
-    for _ in range(round(RESTART_SECONDS / POLL_SECONDS) + 4):
-        if new := _commanded(client, job) - before:
-            break
-        sleep(POLL_SECONDS)
-    else:
-        raise OutriderError(
-            f"job {job} is not restarted: no leader has ordered it; see `outrider status`"
-        )
-    name = min(new)
+    body = {"job": job, "who": who, "reason": reason} | ({"node": without} if without else {})
+    name = _order(client, "move" if without else "restart", body, "restarted", sleep)
     show = outrider_command("incidents", name[:8])
-    for _ in range(round(OUTCOME_SECONDS / POLL_SECONDS)):
-        incident = read_view(IncidentView, client.get(f"/v1/incidents/{name}"))
+    for incident in _follow(client, name, sleep):
         if _is_carried_out(incident, job):
             return f"the restart of job {job} was accepted; `{show}` shows how it goes"
-        sleep(POLL_SECONDS)
     raise OutriderError(f"the restart of job {job} was not delivered; see `{show}`")
 
 
+def request_snapshot(
+    client: WitnessClient,
+    job: str,
+    who: str,
+    reason: str,
+    sleep: Callable[[float], None] = time.sleep,
+) -> str:
+    """Have a job write a snapshot, and return a line with its step.
+
+    Raises:
+        OutriderError: the snapshot was refused, or was not committed in time.
+    """
+    name = _order(client, "save", {"job": job, "who": who, "reason": reason}, "saved", sleep)
+    why = "its ranks have not committed a snapshot in time; is it attached with the SDK?"
+    for incident in _follow(client, name, sleep):
+        line = next((line for line in reversed(incident.history) if line.action), None)
+        if line is None or not (line.refused or line.outcome):
+            continue
+        if line.detail is not None and line.detail.step is not None:
+            return f"job {job} has saved step {line.detail.step:.0f}"
+        why = line.refused or (line.detail and line.detail.note) or why
+        break
+    raise OutriderError(f"job {job} is not saved: {why}")
+
+
+def _order(
+    client: WitnessClient,
+    command: str,
+    body: dict[str, str],
+    verb: str,
+    sleep: Callable[[float], None],
+) -> str:
+    """Give a command about a job, and return the incident that the leader opens for it."""
+    job = body["job"]
+    before = _commanded(client, job)
+    client.post(f"/v1/{command}", body)
+    # The command expires after `RESTART_SECONDS`, so it cannot be carried out after this loop.
+    for _ in range(round(RESTART_SECONDS / POLL_SECONDS) + 4):
+        if new := _commanded(client, job) - before:
+            return min(new)
+        sleep(POLL_SECONDS)
+    raise OutriderError(f"job {job} is not {verb}: no leader has ordered it; see `outrider status`")
+
+
+def _follow(
+    client: WitnessClient, incident: str, sleep: Callable[[float], None]
+) -> Iterator[IncidentView]:
+    """Yield an incident at intervals, for as long as the outcome of an order is awaited."""
+    for _ in range(round(OUTCOME_SECONDS / POLL_SECONDS)):
+        yield read_view(IncidentView, client.get(f"/v1/incidents/{incident}"))
+        sleep(POLL_SECONDS)
+
+
 def _commanded(client: WitnessClient, job: str) -> set[str]:
-    """Return the recent incidents by which operators restarted a job."""
+    """Return the recent incidents that record operators' commands about a job."""
     return {
         one.incident
         for one in read_views(IncidentView, client.get("/v1/incidents"))

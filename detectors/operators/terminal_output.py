@@ -25,7 +25,7 @@ from outrider.explain.entries import REPAIRS
 from outrider.incidents import ResultDetail
 from outrider.parsers.hostlist import compress
 from outrider.shell_commands import outrider_command
-from outrider.standstill_text import full_text
+from outrider.standstill_text import condition_text, full_text
 
 #: Style of each state of an incident.
 STATE_STYLES = {
@@ -65,7 +65,9 @@ def print_status(status: StatusView) -> None:
         witnesses.add_row(name, Text(up, style="red" if up == "no" else ""), leader)
     console.print(witnesses)
     deliverer = "up" if status.deliverer else "down"
-    spares = ", ".join(status.spares) or "none"
+    waiting = (name for job in status.jobs.values() if not job.ended for name in job.spares)
+    own = sorted(set(waiting).difference(status.spares, status.out_of_service))
+    spares = ", ".join([*status.spares, *(f"{name} (in a job)" for name in own)]) or "none"
     console.print(
         Text(f"{counted(status.nodes, 'node')}, free spares {spares}, deliverer {deliverer}")
     )
@@ -78,6 +80,8 @@ def print_status(status: StatusView) -> None:
         console.print(Text(plain(text)))
         if line.standstill is not UNSET:
             _print_whole(Text(f"    {plain(full_text(line.standstill))}", style="bold red"))
+        elif line.condition is not UNSET:
+            _print_whole(Text(f"    {plain(condition_text(line.condition))}"))
     if status.maintenance:
         console.print(Text(plain(f"maintenance: {', '.join(status.maintenance)}")))
     by_cause: dict[OutOfService, list[str]] = {}

@@ -17,9 +17,11 @@ import structlog
 from detectors.core.council import CouncilState
 from detectors.core.incident_store import PAST_MAX
 from detectors.core.recovery import FENCE_LEAD_MAX
+from detectors.core.scheduler_view import SchedulerView, SchedulerViews
 from detectors.core.table_shares import eviction_candidates
 from detectors.ledger.incident_record import IncidentRecord, RecoveryMarks, read_records
 from detectors.ledger.protocol import (
+    SCHEDULER_VIEW,
     SNAPSHOT_TYPE,
     Commit,
     ConflictError,
@@ -274,6 +276,8 @@ class Leader:
         #: Positions in the ledger up to which votes and jobs were read.
         self._votes_read = 0
         self._jobs_read = 0
+        #: Numbers of the schedulers' answers that the council has.
+        self._views_read: list[int] = []
         self._state = LeaderState(fence=0, council=None, verdicts={}, claims={})
         self._records: dict[str, IncidentRecord] = {}
         #: Rows of the outbox whose outcome the council does not know yet, by decision id.
@@ -321,7 +325,7 @@ class Leader:
         """Return the committed state and the incidents; None if this witness does not lead."""
         if self._council_state is None:
             return None
-        shown = {key: self._council_state.get(key, {}) for key in ("recovery", "standstills")}
+        shown = {key: self._council_state.get(key, {}) for key in CouncilView.__struct_fields__}
         return read_leader_state(msgspec.json.encode(shown)), self._records
 
     # --- the lease ---
@@ -443,6 +447,7 @@ class Leader:
         self._state = state
         self._votes_read = 0
         self._jobs_read = 0
+        self._views_read = []
         self.backlog = VoteBacklog()
         self._advanced_t = None
         self._in_force = stored_commands(stored)
@@ -493,6 +498,8 @@ class Leader:
             turn.effects |= snapshot_effects(signal, self._actions.values())
         for decision in self._waits.needless(self._actions.values(), now):
             turn.effects.setdefault(decision, ResultDetail(note=_IN_MEMORY))
+        if (views := self._new_scheduler_views(controls)) is not None:
+            turn.decisions += self._filter.observe(council, views, now)
         turn.commands, self._in_force = read_commands(controls, self._in_force)
         for command in turn.commands:
             turn.decisions += self._filter.observe(council, command.event, now)
@@ -532,6 +539,15 @@ class Leader:
         A council that was just restored must see all votes first.
         """
         return self._advanced_t is not None and now - self._advanced_t >= ADVANCE_SECONDS
+
+    def _new_scheduler_views(self, controls: list[Control]) -> SchedulerViews | None:
+        """Return what all schedulers say, if one has answered again or its answer has expired."""
+        answers = [control for control in controls if control.kind == SCHEDULER_VIEW]
+        numbers = [control.number for control in answers]
+        if numbers == self._views_read:
+            return None
+        self._views_read = numbers
+        return SchedulerViews(read_view(SchedulerView, control.body) for control in answers)
 
     def _new_jobs(self, controls: list[Control], now: float) -> list[Signal]:
         """Return the signals of jobs that are new in the ledger."""
@@ -650,7 +666,7 @@ class Leader:
         closed = [
             name
             for name, record in self._records.items()
-            if record.state in (State.RESOLVED, State.REFUTED)
+            if record.state in (State.RESOLVED, State.REFUTED) and not record.out_of_service
         ]
         for name in closed[: max(0, len(closed) - RECORDS_MAX)]:
             del self._records[name]

@@ -29,6 +29,7 @@ from outrider.fleet import Job
 from outrider.incidents import (
     OPEN,
     RESTARTING,
+    STORAGE_HANGS,
     Action,
     ActionResult,
     Decision,
@@ -36,7 +37,9 @@ from outrider.incidents import (
     OperatorEvent,
     Progress,
     RestartTarget,
+    Standstill,
     StandstillChange,
+    shifted,
 )
 from outrider.signals import Subject
 from outrider.standstill_text import full_text
@@ -183,7 +186,8 @@ class LedgerWrites:
     def _change(self, change: IncidentChange) -> None:
         before = self.records.get(change.incident)
         was_notified = before is not None and "page" in before.times
-        if change.event == "confirmed" and change.response in NOTIFY and not was_notified:
+        has_alert = was_notified or change.details.outage is not None
+        if change.event == "confirmed" and change.response in NOTIFY and not has_alert:
             self._to_notify[change.incident] = change
         elif change.event == "resolved":
             self._to_notify.pop(change.incident, None)
@@ -260,6 +264,9 @@ class LedgerWrites:
         if isinstance(action.target, RestartTarget) and action.is_carried_out:
             restarts = {**record.restarts, action.target.job: action.target.attempt}
             record = msgspec.structs.replace(record, restarts=restarts)
+        if action.action in ("quarantine", "drain") and action.is_carried_out:
+            nodes = tuple(dict.fromkeys((*record.out_of_service, str(action.node))))
+            record = msgspec.structs.replace(record, out_of_service=nodes)
         line: dict[str, object] = {
             "action": action.action,
             "target": msgspec.to_builtins(action.target),
@@ -281,18 +288,29 @@ class LedgerWrites:
         standstills = dict(record.standstills)
         before = standstills.pop(change.job, None)
         found = change.standstill
+        self._hold_launchers(change, before)
         if before is None and (found is None or found.reason_code == RESTARTING):
             return
         if found is None:
             record = msgspec.structs.replace(record, standstills=standstills)
             self._write(record, "standstill_over", {"reason": change.job}, t=change.t)
             return
-        found = msgspec.structs.replace(found, since=self._wall - (self.now - found.since))
+        found = shifted(found, self._wall - self.now)
         record = msgspec.structs.replace(record, standstills={**standstills, change.job: found})
         if change.pages and (before is None or before.reason_code != found.reason_code):
             record = msgspec.structs.replace(record, stood=found.reason_code)
             self._standing[change.incident] = None
         self._write(record, "standstill", {"reason": full_text(found)}, t=change.t)
+
+    def _hold_launchers(self, change: StandstillChange, before: Standstill | None) -> None:
+        """Keep launchers from restarting a job for as long as it waits for its storage."""
+        found = change.standstill
+        waits = found is not None and found.reason_code == STORAGE_HANGS
+        waited = before is not None and before.reason_code == STORAGE_HANGS
+        if waits != waited and (job := self._jobs.get(change.job)) is not None:
+            seconds = (found.until or self.now) - self.now if found and waits else 0.0
+            name = f"{change.incident}.hold.{round(self.now * 1000)}"
+            self.orders += webhook_bodies.hold_orders(name, job, max(0.0, seconds))
 
     def _progress(self, progress: Progress) -> None:
         """Set the incident's state in this turn's last write on it, or in a new one."""
@@ -348,6 +366,10 @@ class LedgerWrites:
         self.releases.append(node)
         self.orders_cleared.append(node)
         self._owners.pop(node, None)
+        for record in [known for known in self.records.values() if node in known.out_of_service]:
+            others = tuple(name for name in record.out_of_service if name != node)
+            released = msgspec.structs.replace(record, out_of_service=others)
+            self._write(released, "released", {"reason": node})
 
     def _write(
         self, record: IncidentRecord, event: str, line: Mapping[str, object], t: float | None = None

@@ -23,8 +23,9 @@ LASTING: Final = {
 #: Event that ends a lasting command -> the command. The ledger has such an entry, with who ended it
 #: and why, when the entry of the command itself is deleted already.
 ENDS: Final = {lasting.end: kind for kind, lasting in LASTING.items()}
-#: Commands that are carried out once.
-ONCE: Final = frozenset({"ack", "approve", "false_alarm", "release", "reset_brake", "restart"})
+#: Commands about a job, and all that are carried out once.
+JOB_COMMANDS: Final = frozenset({"restart", "move", "save"})
+ONCE: Final = frozenset({"ack", "approve", "false_alarm", "release", "reset_brake", *JOB_COMMANDS})
 #: How long they wait for a leader, seconds. A restart that comes much later would be a surprise.
 ONCE_SECONDS: Final = 3600.0
 RESTART_SECONDS: Final = 30.0
@@ -53,7 +54,7 @@ class Command:
 
 async def put_command(ledger: Ledger, kind: str, target: str, origin: Origin) -> None:
     """Write a command that is carried out once."""
-    seconds = RESTART_SECONDS if kind == "restart" else ONCE_SECONDS
+    seconds = RESTART_SECONDS if kind in JOB_COMMANDS else ONCE_SECONDS
     command = Control(kind=kind, key=target, body=encode_body(origin), seconds_left=seconds)
     await ledger.put_control(command)
     if kind == "release":  # the leader deletes the command; every witness must read this
@@ -96,4 +97,5 @@ def _event(kind: str, control: Control) -> OperatorEvent:
         target=control.key,
         who=origin.who,
         reason=origin.reason,
+        node=origin.nodes[0] if origin.nodes else "",
     )

@@ -19,7 +19,7 @@ from outrider.protocol.wire import FORMAT, Order, OrderName
 ANSWER_MAX: Final = 100
 #: An agent of the first release cannot read an answer with one of these orders, and asks again. Its
 #: requests are those of the second release, which needs them, so only that tells the two apart.
-LATER_ORDERS: Final = frozenset({"restart", "release"})
+LATER_ORDERS: Final = frozenset({"restart", "hold", "release"})
 #: How often it gets such an answer before these orders are left out: one may be lost on its way.
 OFFERS_MAX: Final = 2
 #: Polls that may wait so many seconds end at a whole second, together: waking for each would cost

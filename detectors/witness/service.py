@@ -550,8 +550,7 @@ class Witness:
         still_open = [one for one in incidents if one.state in OPEN]
         leader = await self.ledger.holder("leader")
         council = read_leader_state((await self.ledger.leader_state()).council)
-        standing = council.standing(self.clock.monotonic(), self.clock.wall())
-        jobs = await self.pages.leader_history.job_states(standing)
+        jobs = await self.pages.leader_history.job_statuses(council)
         states = self._node_states((one.view() for one in still_open), council)
         refused = self.pages.refused
         if self.receiver is not None:
@@ -723,8 +722,8 @@ def _generation(control: Control) -> int:
 
 
 def _out_of_service(council: CouncilView, recent: list[StoredIncident]) -> dict[str, OutOfService]:
-    """Return the quarantined nodes. Only the incidents among `recent` are described."""
-    quarantined = council.recovery.quarantined
+    """Return the quarantined and drained nodes. Only incidents among `recent` are described."""
+    quarantined = council.recovery.drained | council.recovery.quarantined
     causes = {name: OutOfService(incident=name) for name in quarantined.values()}
     causes |= {
         one.incident: read_view(OutOfService, one.json) for one in recent if one.incident in causes

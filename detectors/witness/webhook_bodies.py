@@ -370,6 +370,14 @@ def _publish_orders(action: Action, target: SnapshotTarget, job: Job | None) -> 
     return _to_nodes_of(job, order, action.deadline_seconds)
 
 
+def hold_orders(name: str, job: Job, seconds: float) -> list[OrderTo]:
+    """Return the order for a job's launchers to make no restart for a while; 0 s ends that."""
+    order = Order(
+        number=0, id=name, order="hold", job=job.job, attempt=job.attempt, deadline_s=seconds
+    )
+    return _to_nodes_of(job, order, DROP_SECONDS)
+
+
 def drop_orders(incident: str, jobs: list[Job]) -> list[OrderTo]:
     """Return orders to drop the early copies that a refuted suspicion caused."""
     orders: list[OrderTo] = []

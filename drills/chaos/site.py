@@ -72,6 +72,7 @@ def write_config(folder: Path, members: Sequence[Member], ledger: str = "", url:
     path.write_text(
         '[site]\nname = "chaos"\nmode = "act"\n[detection]\nhard_limit_seconds = 12.0\n'
         f"[policy]\njob_restarts_max = {RESTARTS_MAX}\ncrash_loop_attempts = 0\n"
+        "node_failure_seconds = 0.0\n"
         '[policy.faults."job.oom"]\nmode = "advise"\n'
         '[policy.faults."gpu.ecc_uncontained"]\nmode = "advise"\n'
         f"[fleet]\nspares = {[*SPARES]}\n{nodes}"

@@ -46,8 +46,11 @@ Symptom = Literal[
     "other",
 ]
 #: What a fault can cause beyond the stop of its jobs: `silence`, `instability` or `slowness` of its
-#: node, a `crash` of it if the response is a restart, or faults of `other_gpus` or `other_nodes`.
-Effect = Literal["silence", "crash", "instability", "slowness", "other_gpus", "other_nodes"]
+#: node, a `crash` of it if the response is a restart, faults of `other_gpus` or `other_nodes`, or
+#: a `failed_start` of any attempt while it lasts, so that its jobs wait with their restart.
+Effect = Literal[
+    "silence", "crash", "instability", "slowness", "other_gpus", "other_nodes", "failed_start"
+]
 #: What ends an incident that no witness retracts, for example after a restart of the witnesses:
 #: `heartbeats` of its nodes, `readings` that collectors repeat and that no longer show it, the
 #: `views` of the witnesses, `progress` of its job, the `job_end`, or only an `operator`.

@@ -91,11 +91,11 @@ GROUPS: Final[dict[str, dict[str, str]]] = {
         "status, top": "Show the state of the cluster, once or live",
         "report": "Sum up a week: goodput, losses, repairs",
         "incidents": "List incidents, or show one with its evidence",
-        "ack, approve": "Acknowledge an incident; approve its actions",
+        "ack, false-alarm": "Acknowledge an incident; close it as wrong",
         "maintenance": "Take no action for a node or job for a while",
         "pause, resume": "Stop all automatic actions; allow them again",
-        "release, restart": "Return a node to service; restart a job",
-        "false-alarm": "Close an incident as a false alarm",
+        "restart, move": "Restart a job; move its ranks off a node",
+        "approve, release": "Approve actions; return a node to service",
     },
     "Services": {
         "agent, witness": "Run the agent of a node; run a witness",
@@ -106,7 +106,7 @@ GROUPS: Final[dict[str, dict[str, str]]] = {
         "drill, plan": "Break a real job; compute MTBF and spares",
     },
     "Files": {
-        "snapshots": "List, verify, export, prune or roll back",
+        "save, snapshots": "Save a job now; list, export or roll back",
         "config, topology": "Write or check settings; show networks",
         "generate": "Write rules, dashboards, targets or runbooks",
     },

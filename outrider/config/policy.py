@@ -122,6 +122,15 @@ class PolicySection(DetectionSection, frozen=True, kw_only=True, forbid_unknown_
     #: step, or ten minutes of training that end at another step. After one more it restarts from
     #: the snapshot before the newest; after two more it is not restarted. 0: no limit.
     crash_loop_attempts: int = 3
+    #: If the same node is first to fail twice within this many seconds, the job's ranks there move
+    #: to a spare. Agents need this key too, for the launchers. 0: they never move for this reason.
+    node_failure_seconds: float = 21600.0
+    #: Seconds for which a job keeps its allocation, and its state in memory, while it waits for a
+    #: node or for storage that hangs. Agents need this key too, for the launchers.
+    wait_seconds: float = 3600.0
+    #: Seconds for which a job that was pre-empted or suspended may stay so before operators are
+    #: notified. 0: no limit.
+    queue_seconds: float = 86400.0
     #: Repairs that are ordered for a node that is out of service, if its fault calls for one. Each
     #: counts towards the limits per hour. `[alerts.repair]` carries them out. Empty: none.
     repairs: tuple[Literal["reset_gpu", "reboot_node"], ...] = ()

@@ -72,6 +72,8 @@ def site_timeouts(config: Config, job: str = "") -> SiteTimeouts:
         lost_seconds=policy.hard_limit_seconds,
         hang_seconds=(own.hang_seconds if own else None) or policy.train_seconds,
         snapshot_seconds=policy.snapshot_deadline_seconds,
+        wait_seconds=policy.wait_seconds,
+        node_failure_seconds=policy.node_failure_seconds,
     )
 
 

@@ -9,6 +9,7 @@ import contextlib
 import json
 import os
 import socket
+import time
 from collections import deque
 from collections.abc import Callable
 from typing import Final
@@ -17,6 +18,7 @@ import msgspec
 
 from outrider.launcher.deputies import DEPUTIES
 from outrider.launcher.messages import RestartOrder, Start
+from outrider.protocol.wire import Placement
 from outrider.rank_environment import MEMORY_DIR, RUN_DIR
 from outrider.system.safe_paths import check_listener
 from outrider.timeout_order import SiteTimeouts
@@ -40,6 +42,7 @@ class AgentLink:
     Attributes:
         site_acts: the agent says that its site restarts jobs by itself.
         taken_out: the site has taken this node out of service since its last attempt began.
+        is_quarantined: it had done so before this launcher connected.
         timeouts: those of the site for this job; None: no agent has named them.
     """
 
@@ -53,7 +56,10 @@ class AgentLink:
         self._batch_host = batch_host
         self.site_acts = False
         self.taken_out = False
+        self.is_quarantined = False
         self.timeouts: SiteTimeouts | None = None
+        #: The attempt whose restart the site holds back, and until when.
+        self._hold = (0, 0.0)
         self._path = path
         self._on_order = on_order
         self._on_release = on_release
@@ -75,6 +81,10 @@ class AgentLink:
             await asyncio.wait_for(self._answered.wait(), ANSWER_SECONDS)
         return self._node
 
+    def is_held(self, attempt: int) -> bool:
+        """Return whether the site has asked the launchers to wait with a restart of an attempt."""
+        return attempt == self._hold[0] and time.monotonic() < self._hold[1]
+
     async def close(self) -> None:
         """Send what is left and disconnect."""
         if self._writer is not None:
@@ -95,10 +105,18 @@ class AgentLink:
         return description_line(*self._described, self._batch_host, is_short=self._takes_parts)
 
     def report_exit(
-        self, job: str, start: Start, rank: int, pid: int, code: int, *, ended: bool
+        self,
+        job: str,
+        start: Start,
+        rank: int,
+        pid: int,
+        code: int,
+        *,
+        ended: bool,
+        error: str = "",
     ) -> None:
         """Report a rank's end. `ended`: this launcher ended it."""
-        self._send(exit_line(job, start, rank, pid, code, ended=ended))
+        self._send(exit_line(job, start, rank, pid, code, ended=ended, error=error))
 
     def _send(self, line: bytes) -> None:
         if self._writer is not None and not self._writer.is_closing():
@@ -122,6 +140,7 @@ class AgentLink:
             answer = json.loads(await reader.readline())
             self._node = str(answer.get("node", ""))
             self.site_acts = bool(answer.get("acts"))
+            self.is_quarantined = bool(answer.get("quarantined"))
             self._takes_parts = bool(answer.get("parts"))
             with contextlib.suppress(msgspec.ValidationError):
                 self.timeouts = msgspec.convert(answer.get("timeouts"), SiteTimeouts)
@@ -134,6 +153,7 @@ class AgentLink:
             while line := await reader.readline():
                 match json.loads(line):
                     case {"restart": {"attempt": int(attempt), "fence": int(fence)} as order}:
+                        self._hold = (0, 0.0)
                         self._on_order(
                             RestartOrder(
                                 attempt=attempt,
@@ -142,12 +162,15 @@ class AgentLink:
                                 reason=str(order.get("reason") or ""),
                                 # An older site does not say, and its state may be spoiled.
                                 discard_copies=order.get("resume") != "newest",
+                                placement=msgspec.convert(order.get("placement"), Placement | None),
                             )
                         )
+                    case {"hold": {"attempt": int(attempt), "seconds": float(seconds)}}:
+                        self._hold = (attempt, time.monotonic() + seconds)
                     case {"taken_out": True}:
                         self.taken_out = True
                     case {"released": True}:
-                        self.taken_out = False
+                        self.taken_out = self.is_quarantined = False
                         self._on_release()
                     case _:
                         pass
@@ -183,7 +206,9 @@ def description_line(job: str, start: Start, batch_host: str, *, is_short: bool)
     return json.dumps({"job": body}, separators=(",", ":")).encode() + b"\n"
 
 
-def exit_line(job: str, start: Start, rank: int, pid: int, code: int, *, ended: bool) -> bytes:
+def exit_line(
+    job: str, start: Start, rank: int, pid: int, code: int, *, ended: bool, error: str = ""
+) -> bytes:
     """Return the line that reports a rank's end. `ended`: its launcher ended it."""
     body: dict[str, object] = {
         "job": job,
@@ -195,6 +220,8 @@ def exit_line(job: str, start: Start, rank: int, pid: int, code: int, *, ended: 
         "code": code,
         "reason": "cancelled" if ended else None,
     }
+    if error:
+        body["error"] = error
     return json.dumps({"exit": body}).encode() + b"\n"
 
 

@@ -19,11 +19,18 @@ class AwakeClock:
         self._monotonic = monotonic
         self._read_t = monotonic()
         self._suspended_seconds = 0.0
+        self._resumed_t = float("-inf")
+
+    def has_just_resumed(self) -> bool:
+        """Return whether a suspension has ended within the last seconds."""
+        self.now()
+        return self._read_t - self._resumed_t <= GAP_SECONDS
 
     def now(self) -> float:
         """Return seconds since an arbitrary start."""
         now = self._monotonic()
         if now - self._read_t > GAP_SECONDS:
             self._suspended_seconds += now - self._read_t
+            self._resumed_t = now
         self._read_t = now
         return now - self._suspended_seconds

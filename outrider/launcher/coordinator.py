@@ -3,12 +3,12 @@
 Pure: messages of launchers and the time go in, messages for launchers come out; no clock and no
 I/O. Times are monotonic seconds of the launcher in which the coordinator runs.
 
-A rank that fails ends the attempt of all ranks, because the others only wait for it. The next
-attempt keeps every slot on its node; a spare takes the slot of a node that is lost. Where the site
-restarts jobs by itself, its order comes first: the coordinator waits for it, because the survivors
-save their last step until then. Both that wait and the wait for ranks to end last longer while a
-launcher reports that a rank is writing a snapshot. The order is also waited for longer if the site
-has taken out a node of the job: it may need the scheduler, and a start on that node would fail.
+A rank that fails ends the attempt of all ranks, because the others only wait for it. Where the site
+restarts jobs, its controller decides and the coordinator carries out its order; the survivors save
+their last step until that arrives. If no order comes, the coordinator decides with the same
+placement function and failure record (`outrider.recovery`), and with what the last order said.
+
+The waits for an order and for ranks to end last longer while a rank is writing a snapshot.
 """
 
 import math
@@ -39,8 +39,10 @@ from outrider.launcher.messages import (
     Stop,
     ToLauncher,
 )
-from outrider.launcher.repeated_errors import HELPED_SECONDS, incurable_message
-from outrider.shell_commands import outrider_command
+from outrider.launcher.restart_budget import Failure, has_progressed, why_restart_is_useless
+from outrider.protocol.wire import Placement
+from outrider.recovery.failure_record import FailureRecord, NodeFailure
+from outrider.recovery.placement import place
 
 #: A launcher whose connection broke may open it again within this time, seconds.
 RECONNECT_SECONDS: Final = 1.0
@@ -88,7 +90,7 @@ class JobPlan:
 
     Attributes:
         nodes_min, nodes_max: number of nodes that train; more join as spares.
-        max_restarts: restarts by the launchers' own decision.
+        max_restarts: restarts in a row without progress, after which the launchers make none.
         guards_checkpoints: make no such restart that could overwrite the script's checkpoint.
         guards_orders: refuse the site's order for such a restart, too.
         launch: submission of the job. The coordinator's counts.
@@ -96,7 +98,8 @@ class JobPlan:
         master_port: port of the first attempt's store; None: a free one.
         grace_seconds: time between SIGTERM and SIGKILL, in which the SDK saves the last step.
         order_seconds: how long the site's order is waited for after a failure.
-        node_seconds: how long a missing node is waited for.
+        node_seconds: how long the nodes of the first attempt are waited for.
+        wait_seconds: how long a job that has run waits for a node, unless its site says.
         join_seconds: how long more nodes than `nodes_min` are waited for.
     """
 
@@ -112,6 +115,7 @@ class JobPlan:
     grace_seconds: float = 30.0
     order_seconds: float = 10.0
     node_seconds: float = 600.0
+    wait_seconds: float = 3600.0
     join_seconds: float = 30.0
 
 
@@ -127,6 +131,7 @@ class Node:
         running: the attempt whose ranks it has; 0: none.
         finished: its ranks that ended with status 0.
         leaving: it was asked to end.
+        taken_out: the site has taken its node out of service.
         may_live: it has not connected since a takeover that only silence led to.
         part: the part of the layout that it has; None: it has the whole one, or none.
     """
@@ -138,26 +143,13 @@ class Node:
     running: int = 0
     finished: set[int] = field(default_factory=set)
     leaving: bool = False
+    taken_out: bool = False
     may_live: bool = False
     part: Layout | None = None
 
     def is_silent(self, now: float) -> bool:
         """Return whether it has sent no message for some time."""
         return self.lost_t is not None or now - self.heard_t > SILENT_SECONDS
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Failure:
-    """The first failure of an attempt. `code`: exit status for the shell; `rank` -1: a node."""
-
-    t: float
-    decide_t: float
-    text: str
-    code: int
-    rank: int = -1
-    trained: bool = True
-    awaits_order: bool = False
-    error: str = ""
 
 
 class Coordinator:
@@ -186,15 +178,16 @@ class Coordinator:
         self._stop_is_own = False  # not ordered by the site
         self._stop_cause: Failure | None = None
         self._writing_t = -math.inf  # when a launcher last reported a rank that writes
+        self._held_t = -math.inf  # when one last reported that the site waits with the restart
         #: Nodes with ranks of the running attempt that the site has taken out of service.
         self._taken_out: set[str] = set()
         #: Nodes whose killed ranks are no longer waited for. Once those end, they can run others.
         self._stuck: set[str] = set()
         self._failure: Failure | None = None
-        #: The failure before, if no rank had finished a step until then.
-        self._failed_at_start: int | None = None
-        #: The exception that ended the attempt before, if the launchers decided on its restart.
-        self._error_before = ""
+        #: The failure before, if the launchers decided on its restart.
+        self._failure_before: Failure | None = None
+        self._record = FailureRecord()
+        self._wait_seconds = plan.wait_seconds
         self._took_over = False
         self._unfinished = 0  # ranks of the running attempt
         #: Node that has a slot -> its first rank.
@@ -235,6 +228,8 @@ class Coordinator:
         if layout.running:
             self.phase = Phase.RUNNING
             self._unfinished = sum(layout.ranks)
+            for name in layout.leaving:
+                self._on_leaving(name, "its scheduler has ended it", now)
         return self
 
     # --- events ---
@@ -255,12 +250,14 @@ class Coordinator:
             case RestartOrder():
                 self._on_order(message, now)
             case Leaving():
-                self.nodes[node].leaving = True
-                if self.phase is Phase.RUNNING and node in self._first_ranks:
-                    self._fail(f"{node} leaves: {message.reason}", 143, now, is_planned=True)
+                self._on_leaving(node, message.reason, now)
+                if node == self.layout.coordinator:  # its successor must know why it is gone
+                    self._publish_layout(now)
             case Ping():
                 if message.writing and self.nodes[node].running == self.layout.attempt:
                     self._on_writing(node, now)
+                if message.held:
+                    self._held_t = now
                 self._on_service(node, taken_out=message.taken_out)
             case Claim():
                 pass
@@ -285,6 +282,7 @@ class Coordinator:
         """Do what is due at this time and return the messages to send."""
         if self.phase is Phase.RUNNING:
             self._check_nodes(now)
+            self._name_bad_nodes(now)
             if self._failure is not None and now >= self._decide_t(self._failure):
                 self._decide(self._failure, now)
         if self.phase is Phase.STOPPING:
@@ -328,9 +326,9 @@ class Coordinator:
         if self.phase is not Phase.PREPARING:
             return []
         layout = self.layout
-        self.layout = replace(layout, fence=fence, running=True)
+        self.layout = replace(layout, fence=fence, running=True, leaving=())
         master = self.nodes[layout.slots[0]].join
-        port = self.plan.master_port
+        port = self.plan.master_port if layout.attempt == self.plan.first_attempt else None
         start = Start(
             launch=layout.launch,
             attempt=layout.attempt,
@@ -340,7 +338,7 @@ class Coordinator:
             ranks=layout.ranks,
             spares=self._spares(now),
             master_address=master.address,
-            master_port=port if port and layout.restarts == 0 else master.master_port,
+            master_port=port or master.master_port,
             discarded_attempt=layout.discarded_attempt,
         )
         deputies = set(self._members()[:DEPUTIES])
@@ -378,6 +376,11 @@ class Coordinator:
         node = Node(join, number, now, running=join.attempt)
         if known is not None and known.join.port == join.port:
             node.finished = known.finished
+            node.taken_out = known.taken_out and not join.is_new
+        if join.wait_seconds is not None:
+            self._wait_seconds = join.wait_seconds
+        if join.node_failure_seconds is not None:
+            self._record.window_seconds = join.node_failure_seconds
         self.nodes[join.node] = node
         if self.phase is Phase.FINISHED:
             self._out.append((join.node, Finish(code=self.exit_code or 0)))
@@ -408,7 +411,7 @@ class Coordinator:
         how = f"signal {-exit_.code}" if exit_.code < 0 else f"status {exit_.code}"
         text = f"rank {rank} on {name} ended with {how}"
         code = 128 - exit_.code if exit_.code < 0 else exit_.code
-        self._fail(text, code, now, rank=rank, trained=exit_.trained, error=exit_.error)
+        self._fail(text, code, now, rank=rank, node=name, trained=exit_.trained, error=exit_.error)
 
     def _on_ended(self, name: str, message: Ended) -> None:
         node = self.nodes[name]
@@ -417,6 +420,13 @@ class Coordinator:
             self._stuck.discard(name)
         # The port of the attempt before may still be in use.
         node.join = replace(node.join, master_port=message.master_port)
+
+    def _on_leaving(self, name: str, reason: str, now: float) -> None:
+        self.nodes[name].leaving = True
+        if self.phase is Phase.RUNNING and name in self._first_ranks:
+            if name == self.layout.coordinator:
+                self.layout = replace(self.layout, leaving=(name,))
+            self._fail(f"{name} leaves: {reason}", 143, now, is_planned=True)
 
     def _on_checkpoints(self, seen: Checkpoints | None) -> None:
         if seen is not None and seen.evidence > self.layout.checkpoints.evidence:
@@ -429,6 +439,7 @@ class Coordinator:
         self._writing_t = now
 
     def _on_service(self, name: str, *, taken_out: bool) -> None:
+        self.nodes[name].taken_out = taken_out
         if not taken_out:
             self._taken_out.discard(name)
         elif self.phase is Phase.RUNNING and name in self._first_ranks:
@@ -442,17 +453,29 @@ class Coordinator:
             return
         # A second fault may be found while the job starts again: the order then names the attempt
         # before, but a node that the new one uses.
-        if order.attempt < layout.attempt and not set(order.without) & set(layout.slots):
+        placement = order.placement or Placement(failures=layout.restarts)
+        is_old = order.attempt < layout.attempt or 0 < placement.attempt_fence < layout.fence
+        if is_old and not set(order.without) & set(layout.slots):
             return
-        without = tuple(dict.fromkeys((*layout.without, *order.without)))
-        self.layout = replace(layout, order_fence=order.fence, without=without)
+        in_service = {*placement.avoided, *placement.suspects}
+        quarantined = [name for name in order.without if name not in in_service]
+        self.layout = replace(
+            layout,
+            order_fence=order.fence,
+            without=tuple(dict.fromkeys((*layout.without, *quarantined))),
+            placement=placement,
+            restarts=placement.failures,
+        )
+        if order.placement is not None:  # the site's record is the better one
+            self._record = FailureRecord(window_seconds=self._record.window_seconds)
+        self._held_t = -math.inf
         if order.discard_copies:
             self.layout = replace(self.layout, discarded_attempt=layout.attempt)
         self.log.append(f"restart ordered by the site: {order.reason or 'no reason given'}")
         if self.phase in (Phase.RUNNING, Phase.PREPARING):
             self._stop_is_own = False
-            self._error_before = ""
-            self._stop(0.0, order.reason, now)
+            self._failure_before = None
+            self._stop(self.plan.grace_seconds if placement.graceful else 0.0, order.reason, now)
 
     def _check_nodes(self, now: float) -> None:
         """Notice nodes of the running attempt that are gone."""
@@ -466,6 +489,13 @@ class Coordinator:
             elif now - node.heard_t > SILENCE_LIMIT_SECONDS:
                 self._fail(f"{name} was not heard for {SILENCE_LIMIT_SECONDS:g} s", 1, now)
 
+    def _name_bad_nodes(self, now: float) -> None:
+        if self._failure is None and (moved := self._record.stayed_behind(now - self._since)):
+            self.log.append(
+                f"the job has run without a failure since its ranks left {', '.join(moved.left)}: "
+                "have that node checked"
+            )
+
     # --- decisions ---
 
     def _fail(
@@ -475,6 +505,7 @@ class Coordinator:
         now: float,
         *,
         rank: int = -1,
+        node: str = "",
         trained: bool = True,
         error: str = "",
         is_planned: bool = False,
@@ -488,7 +519,7 @@ class Coordinator:
         if self._failure is not None:
             return
         site_acts = any(
-            node.join.site_acts for node in self.nodes.values() if not node.is_silent(now)
+            other.join.site_acts for other in self.nodes.values() if not other.is_silent(now)
         )
         wait = self.plan.order_seconds if site_acts else SETTLE_SECONDS
         if site_acts and is_planned and not self._taken_out:
@@ -497,10 +528,13 @@ class Coordinator:
         self._failure = Failure(
             t=now,
             decide_t=now + wait,
+            ran_seconds=now - self._since,
             text=text,
             code=code,
             rank=rank,
+            node=node,
             trained=trained,
+            is_planned=is_planned,
             awaits_order=site_acts,
             error=error,
         )
@@ -512,7 +546,8 @@ class Coordinator:
         if not failure.awaits_order:
             return failure.decide_t
         seconds = REPLACEMENT_SECONDS if self._taken_out else self.plan.order_seconds
-        return self._after_writing(failure.t + seconds, seconds)
+        deadline = self._after_writing(failure.t + seconds, seconds)
+        return max(deadline, self._held_t + self.plan.order_seconds)
 
     def _after_writing(self, deadline: float, seconds: float) -> float:
         """Return a deadline, moved to `seconds` after the last report of a rank that writes."""
@@ -520,31 +555,48 @@ class Coordinator:
 
     def _decide(self, failure: Failure, now: float) -> None:
         """Restart after a failure for which no order came, or give up."""
-        failed_before = self._failed_at_start
-        self._failed_at_start = None if failure.trained else failure.code
-        error_before = self._error_before if failure.t - self._since < HELPED_SECONDS else ""
-        self._error_before = failure.error
-        leaving = all(self.nodes[name].leaving for name in self.layout.slots)
-        if leaving:
+        if all(self.nodes[name].leaving for name in self.layout.slots):
             self._finish(failure.code, "all nodes leave", now)
-        elif name := incurable_message(failure.error, error_before):
-            why = f"twice with an error that no restart cures ({outrider_command('explain', name)})"
-            self._finish(failure.code, f"{failure.text}, {why}", now)
-        elif failed_before is not None and failed_before == self._failed_at_start:
-            self._finish(failure.code, f"{failure.text}, twice before the first step", now)
-        elif self.layout.restarts >= self.plan.max_restarts:
-            used = f"{self.layout.restarts} restarts (--max-restarts) are used up"
-            self._finish(failure.code, f"{failure.text}; {used}", now)
-        elif self.plan.guards_checkpoints and (refusal := self._refusal()):
-            self._finish(failure.code, f"{failure.text}; {refusal}", now)
-        else:
-            restarts = self.layout.restarts + 1
+            return
+        if failure.is_planned:  # a drain or a pre-emption is no failure of the job
+            self.log.append(f"{failure.text}; restarting all ranks")
+        elif refusal := self._spend_restart(failure, now):
+            self._finish(failure.code, f"{failure.text}{refusal}", now)
+            return
+        self._stop_is_own = True
+        self._stop(self.plan.grace_seconds, failure.text, now)
+
+    def _spend_restart(self, failure: Failure, now: float) -> str:
+        """Count a restart after a failure, or return why there is none."""
+        before = self._failure_before
+        self._failure_before = failure
+        restarts = 0 if has_progressed(failure, before) else self.layout.restarts
+        if self._will_leave_suspect(failure, now):
+            self._failure_before = None
+        elif why := why_restart_is_useless(failure, before):
+            return f", {why}"
+        if restarts >= self.plan.max_restarts:
+            return f"; {restarts} restarts (--max-restarts) are used up"
+        if self.plan.guards_checkpoints and (refusal := self._refusal()):
+            return f"; {refusal}"
+        self.layout = replace(self.layout, restarts=restarts + 1)
+        count = f"{restarts + 1} of {self.plan.max_restarts}"
+        self.log.append(f"{failure.text}; restarting all ranks ({count})")
+        return ""
+
+    def _will_leave_suspect(self, failure: Failure, now: float) -> bool:
+        """Add a failure to the record; return whether its ranks will move to a spare for it."""
+        if not failure.node:
+            return False
+        on_node = NodeFailure(failure.node, failure.t, failure.ran_seconds, str(failure.code))
+        if moved := self._record.add(on_node, self.layout.attempt, trained=failure.trained):
             self.log.append(
-                f"{failure.text}; restarting all ranks ({restarts} of {self.plan.max_restarts})"
+                f"the failure has followed the ranks from {', '.join(moved.left)} to {moved.to}: "
+                "the program is the likely cause"
             )
-            self.layout = replace(self.layout, restarts=restarts)
-            self._stop_is_own = True
-            self._stop(self.plan.grace_seconds, failure.text, now)
+        if failure.node not in self._record.suspects(now):
+            return False
+        return bool(self._moves({*self.layout.slots, *self._usable(now)}, now).get(failure.node))
 
     def _refusal(self) -> str:
         """Return why a restart could destroy the script's work; empty: it could not."""
@@ -628,8 +680,9 @@ class Coordinator:
     def _choose_nodes(self, now: float) -> None:
         """Choose the nodes of the next attempt, as soon as there are enough."""
         slots = self._next_slots(now) if self._may_decide(now) else None
+        layout = self.layout
+        limit = self._wait_seconds if layout.slots else self.plan.node_seconds
         if slots is not None:
-            layout = self.layout
             self.layout = replace(
                 layout,
                 attempt=max(layout.attempt + 1, self.plan.first_attempt),
@@ -638,9 +691,8 @@ class Coordinator:
             )
             self._index_slots()
             self._enter(Phase.PREPARING, now)
-        elif now - self._since > self.plan.node_seconds:
-            reason = f"{self._nodes_text(now)} after {self.plan.node_seconds:g} s"
-            self._finish(NO_NODE, reason, now)
+        elif now - self._since > limit:
+            self._finish(NO_NODE, f"{self._nodes_text(now)} after {limit:g} s", now)
         elif now - max(self._since, self._reported_t) > REPORT_SECONDS:
             self._reported_t = now
             self.log.append(f"waiting for launchers: {self._nodes_text(now)} are ready")
@@ -651,7 +703,8 @@ class Coordinator:
 
     def _nodes_text(self, now: float) -> str:
         """Return how many of the needed nodes can run ranks, such as `3 of 4 nodes`."""
-        return f"{len(self._usable(now))} of {len(self.layout.slots) or self.plan.nodes_max} nodes"
+        ready = set(self._usable(now)).difference(self.layout.placement.avoided)
+        return f"{len(ready)} of {len(self.layout.slots) or self.plan.nodes_max} nodes"
 
     def _may_decide(self, now: float) -> bool:
         """Return whether no other coordinator can start the job at the same time.
@@ -663,7 +716,7 @@ class Coordinator:
             return False  # or spares would take the slots of healthy nodes
         hidden = reached = 0
         for name, node in self.nodes.items():
-            if name in self.layout.without:
+            if name in self.layout.without or node.leaving:
                 continue
             last_t = node.heard_t if node.lost_t is None else node.lost_t
             if not node.is_silent(now):
@@ -679,37 +732,52 @@ class Coordinator:
         usable = self._usable(now)
         if not self.layout.slots:
             return self._first_slots(usable, now)
-        free = [name for name in usable if name not in self._first_ranks]
-        is_usable = set(usable).__contains__
-        slots: list[str | None] = []
-        for name, ranks in zip(self.layout.slots, self.layout.ranks, strict=True):
-            chosen: str | None = name if is_usable(name) else None
-            if chosen is None:
-                fits = (one for one in free if self.nodes[one].join.ranks == ranks)
-                chosen = next(fits, None)
-                if chosen is not None:
-                    free.remove(chosen)
-            slots.append(chosen)
-        found = tuple(name for name in slots if name is not None)
-        if len(found) == len(slots):
-            self.log += [
-                f"{new} takes the place of {old}"
-                for old, new in zip(self.layout.slots, found, strict=True)
-                if new != old
-            ]
+        if now - self._held_t < self.plan.order_seconds:
+            return None
+        moves = self._moves(set(usable), now)
+        found = tuple(filter(None, (moves.get(name, name) for name in self.layout.slots)))
+        if len(found) == len(self.layout.slots):
+            suspects = self._suspects(now)
+            for old, new in moves.items():
+                why = ", which was first to fail twice" if old in suspects else ""
+                self.log.append(f"{new} takes the place of {old}{why}")
+            if self._record.note_start({old: str(new) for old, new in moves.items()}, now):
+                self.layout = replace(self.layout, restarts=min(self.layout.restarts, 1))
             return found
         elastic = self.plan.nodes_min < self.plan.nodes_max
         waited = now - self._since >= self.plan.join_seconds
         return found if elastic and len(found) >= self.plan.nodes_min and waited else None
 
+    def _moves(self, usable: set[str], now: float) -> dict[str, str | None]:
+        """Return the nodes that give up their slots, each with the spare that takes it."""
+        layout = self.layout
+        ranks = dict(zip(layout.slots, layout.ranks, strict=True))
+        return place(
+            layout.slots,
+            self._spares(now),
+            unusable={*layout.placement.avoided, *(ranks.keys() - usable)},
+            suspects=self._suspects(now),
+            assigned=layout.placement.moves,
+            fits=lambda node, spare: self.nodes[spare].join.ranks == ranks[node],
+        )
+
+    def _suspects(self, now: float) -> set[str]:
+        quarantined = (name for name, node in self.nodes.items() if node.join.is_quarantined)
+        return self._record.suspects(now).union(self.layout.placement.suspects, quarantined)
+
     def _first_slots(self, usable: list[str], now: float) -> tuple[str, ...] | None:
         plan = self.plan
         places = {name: self.nodes[name].join.node_rank for name in usable}
         ordered = sorted(usable, key=lambda name: (places[name] is None, places[name] or 0))
+        # The scheduler may not have learned of a quarantine yet; or a person has ended it there.
+        ordered.sort(key=lambda name: self.nodes[name].join.is_quarantined)
         waited = now - self._since
         if len(ordered) >= plan.nodes_max:
             first = ordered[: plan.nodes_max]
-            in_order = all(places[name] in (None, at) for at, name in enumerate(first))
+            in_order = all(
+                places[name] in (None, at) and not self.nodes[name].join.is_quarantined
+                for at, name in enumerate(first)
+            )
             return tuple(first) if in_order or waited >= ORDER_OF_NODES_SECONDS else None
         enough = len(ordered) >= plan.nodes_min and waited >= plan.join_seconds
         return tuple(ordered) if enough and plan.nodes_min < plan.nodes_max else None
@@ -719,7 +787,7 @@ class Coordinator:
         found = [
             (node.number, name)
             for name, node in self.nodes.items()
-            if not (node.is_silent(now) or node.leaving or node.running)
+            if not (node.is_silent(now) or node.leaving or node.running or node.taken_out)
             and name not in self.layout.without
         ]
         return [name for _, name in sorted(found)]
@@ -729,7 +797,7 @@ class Coordinator:
 
     def _members(self) -> list[str]:
         """Return the launchers that take part, first the deputies in the order of takeovers."""
-        places = {name: place for place, name in enumerate(self.layout.slots)}
+        places = {name: index for index, name in enumerate(self.layout.slots)}
         without = set(self.layout.without)
         names = [
             name for name, node in self.nodes.items() if node.lost_t is None and name not in without

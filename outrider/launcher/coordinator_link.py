@@ -358,6 +358,8 @@ class CoordinatorLink:
 
     def on_order(self, order: RestartOrder) -> None:
         """Pass the site's restart order on to the coordinator."""
+        if self._clock.has_just_resumed():
+            order = order.with_time_to_save()
         if self.order is None or order.fence > self.order.fence:
             self.order = order
         self.send(order)

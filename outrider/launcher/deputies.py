@@ -11,6 +11,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from outrider.launcher.messages import Layout, Start
+from outrider.protocol.wire import Placement
 
 #: Deputies on the first slots, to which the site's orders go, and deputies spread over the others:
 #: neighbours share a rack and a switch, and may be lost together.
@@ -52,6 +53,8 @@ def layout_parts(layout: Layout, nodes: Sequence[str]) -> Iterator[Layout]:
         ranks=(),
         spares=(),
         without=(),
+        placement=Placement(),
+        leaving=(),
         members=layout.members[:DEPUTIES],
         is_part=True,
     )

@@ -325,6 +325,8 @@ def run_rank(start: RankStart, marks: mmap.mmap) -> NoReturn:
     if start.stack:
         descriptor = os.open(start.stack, os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o600)
         faulthandler.register(STACK_SIGNAL, descriptor, all_threads=False)
+    if start.watch_steps:
+        _report_stacks_from_the_start()
     checkpoints = CheckpointUse(start.evidence) if start.evidence else None
     _reseed()
     _connect_without_backoff()
@@ -358,6 +360,20 @@ def _run_script(kind: str, arguments: list[str]) -> None:
     with open(path, "rb") as file:
         code = compile(file.read(), path, "exec", dont_inherit=True)
     exec(code, main.__dict__)  # noqa: S102 - the user's script
+
+
+def _report_stacks_from_the_start() -> None:
+    """Let the agent ask where this rank is, so that one that hangs before it attaches is named."""
+    from outrider.sdk.watch.stack_reporter import report_stacks
+
+    report_stacks(
+        os.environ["OUTRIDER_AGENT"],
+        threading.get_ident(),
+        job=os.environ["OUTRIDER_JOB"],
+        launch=os.environ.get("OUTRIDER_LAUNCH", ""),
+        attempt=int(os.environ["OUTRIDER_ATTEMPT"]),
+        rank=int(os.environ["RANK"]),
+    )
 
 
 def _connect_without_backoff() -> None:

@@ -2,6 +2,8 @@
 
 import msgspec
 
+from outrider.protocol.wire import Placement
+
 
 class _Message(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, tag_field="type"):
     """Base of all messages. Fields that a receiver does not know are ignored."""
@@ -31,6 +33,8 @@ class Join(_Message, tag="join", frozen=True, kw_only=True):
         site_acts: the node's agent belongs to a site that restarts jobs by itself.
         is_new: this launcher has just started, or the site has just released its node.
         takes_parts: it knows that a `Start` or a `Layout` may lack the other nodes.
+        wait_seconds, node_failure_seconds: these settings of its site; None: it has none.
+        is_quarantined: its scheduler has started it on a node that the site has taken out.
     """
 
     job: str
@@ -44,6 +48,9 @@ class Join(_Message, tag="join", frozen=True, kw_only=True):
     site_acts: bool = False
     is_new: bool = False
     takes_parts: bool = False
+    wait_seconds: float | None = None
+    node_failure_seconds: float | None = None
+    is_quarantined: bool = False
 
 
 class RankExit(_Message, tag="exit", frozen=True, kw_only=True):
@@ -77,11 +84,13 @@ class Ping(_Message, tag="ping", frozen=True, kw_only=True):
     Attributes:
         writing: a rank of this node is writing a snapshot, and makes progress.
         taken_out: the site has taken this node out of service.
+        held: the site waits with the restart of the job, and so must its launchers.
     """
 
     writing: bool = False
     checkpoints: Checkpoints | None = None
     taken_out: bool = False
+    held: bool = False
 
 
 class Leaving(_Message, tag="leaving", frozen=True, kw_only=True):
@@ -98,6 +107,7 @@ class RestartOrder(_Message, tag="restart", frozen=True, kw_only=True):
         fence: the cluster's fencing number; an older order is ignored.
         without: nodes that must not take part in the next attempt.
         discard_copies: the next attempt must not resume from the newest state.
+        placement: the rest of the decision; None: the site or the agent is of an earlier release.
     """
 
     attempt: int
@@ -105,6 +115,12 @@ class RestartOrder(_Message, tag="restart", frozen=True, kw_only=True):
     without: tuple[str, ...] = ()
     reason: str = ""
     discard_copies: bool = False
+    placement: Placement | None = None
+
+    def with_time_to_save(self) -> "RestartOrder":
+        """Return the order for ranks that could not take the snapshot which came before it."""
+        placement = msgspec.structs.replace(self.placement or Placement(), graceful=True)
+        return msgspec.structs.replace(self, placement=placement)
 
 
 class Claim(_Message, tag="claim", frozen=True, kw_only=True):
@@ -141,9 +157,11 @@ class Layout(_Message, tag="layout", frozen=True, kw_only=True):
         slots: node of each group of ranks, in the order of ranks.
         ranks: number of ranks of each.
         spares: nodes that can take a slot.
-        restarts: how often the launchers restarted the job by their own decision.
+        restarts: how often the job was restarted since it last made progress.
         fence: fencing number of the running attempt; `order_fence`: of the last order.
         without: nodes that take no part until they are repaired.
+        placement: of the last order.
+        leaving: nodes of the running attempt whose launchers were asked to end.
         coordinator: the node whose launcher coordinates.
         launch: submission of the job, the same for all attempts.
         discarded_attempt: no rank resumes from copies in memory of this attempt or earlier ones.
@@ -167,6 +185,8 @@ class Layout(_Message, tag="layout", frozen=True, kw_only=True):
     checkpoints: Checkpoints = Checkpoints()
     discarded_attempt: int = 0
     is_part: bool = False
+    placement: Placement = Placement()
+    leaving: tuple[str, ...] = ()
 
 
 class Start(_Message, tag="start", frozen=True, kw_only=True):

@@ -11,6 +11,7 @@ import os
 import signal
 import socket
 import sys
+import threading
 import time
 from collections.abc import Callable
 from dataclasses import asdict, dataclass
@@ -22,6 +23,7 @@ from msgspec.structs import replace
 from outrider import timeout_order
 from outrider.launcher.agent_link import AgentLink
 from outrider.launcher.checkpoint_use import Evidence
+from outrider.launcher.code_changes import CodeWatch
 from outrider.launcher.coordinator import SILENCE_LIMIT_SECONDS, WRITING_SECONDS_MAX
 from outrider.launcher.coordinator_link import (
     LAST_SECONDS,
@@ -51,8 +53,10 @@ from outrider.launcher.messages import (
     ToLauncher,
 )
 from outrider.launcher.output import RankOutput, last_lines
+from outrider.launcher.preloading import project_files
 from outrider.launcher.rank_memory import RankMemory
 from outrider.launcher.repeated_errors import last_exception
+from outrider.snapshots.layout import job_folder
 from outrider.system.linux import free_ports
 from outrider.system.site_commands import scontrol
 
@@ -75,12 +79,13 @@ WITHOUT_SITE: Final = timeout_order.SiteTimeouts(
 
 @dataclass(slots=True)
 class LocalRank:
-    """One rank on this node. `code` is None while it runs."""
+    """One rank on this node. `code` is None while it runs; `error`: its last exception."""
 
     rank: int
     pid: int = 0
     code: int | None = None
     trained: bool = False
+    error: str = ""
     files: tuple[Path, Path] = (Path(), Path())
 
 
@@ -101,6 +106,10 @@ class Launcher:
         self._start: Start | None = None
         self._ranks: dict[int, LocalRank] = {}
         self._memory = RankMemory()
+        self._code = CodeWatch(
+            job_folder(options.snapshots, options.plan.job) if options.snapshots else None
+        )
+        self._attempt = 0  # the newest that had ranks here
         self._stopping = False
         self._ending: asyncio.Task[None] | None = None  # the time that the ranks get to end
         self._leaving = 0  # the signal that asked this launcher to end
@@ -201,6 +210,7 @@ class Launcher:
         """Join the job, and repeat what happened in the running attempt."""
         options = self._options
         attempt = self._start.attempt if self._start is not None else 0
+        site = self._agent.timeouts if self._agent is not None else None
         self._link.send(
             Join(
                 job=options.plan.job,
@@ -214,6 +224,9 @@ class Launcher:
                 site_acts=self._agent is not None and self._agent.site_acts,
                 is_new=self._link.is_new,
                 takes_parts=True,
+                wait_seconds=site.wait_seconds if site else None,
+                node_failure_seconds=site.node_failure_seconds if site else None,
+                is_quarantined=self._agent is not None and self._agent.is_quarantined,
             )
         )
         for local_rank, rank in self._ranks.items():
@@ -227,6 +240,7 @@ class Launcher:
             writing=self._is_writing(),
             checkpoints=self._checkpoints(),
             taken_out=self._agent is not None and self._agent.taken_out,
+            held=self._agent is not None and self._agent.is_held(self._attempt),
         )
 
     def _checkpoints(self) -> Checkpoints | None:
@@ -292,6 +306,7 @@ class Launcher:
     def _start_ranks(self, start: Start) -> None:
         options = self._options
         self._start = start
+        self._attempt = start.attempt
         self._stopping = False
         if self._ending is not None:
             self._ending.cancel()
@@ -301,7 +316,6 @@ class Launcher:
         count = start.ranks[index]
         self._ranks = {}
         if self._agent is not None:
-            self._agent.taken_out = False
             self._agent.describe(options.plan.job, start)
         timeouts = self._site_timeouts(start) if first == 0 and not start.restarts else None
         if timeouts is not None:
@@ -340,6 +354,16 @@ class Launcher:
                     "stepped": str(_step_file(rank)) if options.watched_config else "",
                 }
             )
+        if first == 0:  # in a thread that nothing waits for: the files' storage may hang
+            loop = asyncio.get_running_loop()
+            threading.Thread(target=self._check_code, args=(loop,), daemon=True).start()
+
+    def _check_code(self, loop: asyncio.AbstractEventLoop) -> None:
+        kind, target = self._options.kind, self._options.arguments[0]
+        sources = [] if kind == "command" else project_files(target, is_module=kind == "module")
+        if line := self._code.check(sources):
+            with contextlib.suppress(RuntimeError):  # the launcher has ended meanwhile
+                loop.call_soon_threadsafe(self._say, f"warning: {line}")
 
     def _site_timeouts(self, start: Start) -> timeout_order.SiteTimeouts | None:
         """Return what the job's time-outs are compared with; None: one machine without a site."""
@@ -504,10 +528,13 @@ class Launcher:
             return
         rank.code = code
         rank.trained = trained
+        ended = self._stopping or bool(self._leaving)
+        if code > 0 and not ended:
+            rank.error = last_exception(last_lines(rank.files))
         if self._agent is not None:
-            ended = self._stopping or bool(self._leaving)
+            job = self._options.plan.job
             self._agent.report_exit(
-                self._options.plan.job, self._start, rank.rank, rank.pid, code, ended=ended
+                job, self._start, rank.rank, rank.pid, code, ended=ended, error=rank.error
             )
         if self._stopping:
             self._check_ended()
@@ -524,7 +551,7 @@ class Launcher:
                 local_rank=local_rank,
                 code=code,
                 trained=rank.trained,
-                error=last_exception(last_lines(rank.files)) if code > 0 else "",
+                error=rank.error,
                 checkpoints=self._checkpoints(),
             )
         )

@@ -46,12 +46,7 @@ class Preload(NamedTuple):
 
 def modules_to_preload(target: str, *, is_module: bool = False) -> Preload:
     """Return the installed modules that a script, or a module as with `-m`, imports first."""
-    if is_module:
-        reader = _ImportReader(Path.cwd(), own=target.partition(".")[0])
-        reader.read_module(f"{target}.__main__")
-    else:
-        reader = _ImportReader(Path(target).resolve().parent)
-        reader.read_file(Path(target), package="")
+    reader = _read_program(target, is_module=is_module)
     names = tuple(reader.names)
     if reader.sets_late:
         return Preload((), reader.sets_late if reader.needs_torch else "")
@@ -63,19 +58,39 @@ def modules_to_preload(target: str, *, is_module: bool = False) -> Preload:
     return Preload(tuple(dict.fromkeys(names)))
 
 
+def project_files(target: str, *, is_module: bool = False) -> list[Path]:
+    """Return a script's file, and those of the project's own modules that it imports at its top."""
+    return sorted(_read_program(target, is_module=is_module, reads_all=True).files)
+
+
+def _read_program(target: str, *, is_module: bool, reads_all: bool = False) -> "_ImportReader":
+    if is_module:
+        reader = _ImportReader(Path.cwd(), target.partition(".")[0], reads_all=reads_all)
+        reader.read_module(f"{target}.__main__")
+    else:
+        reader = _ImportReader(Path(target).resolve().parent, reads_all=reads_all)
+        reader.read_file(Path(target), package="")
+    return reader
+
+
 class _ImportReader:
     """Follows imports in the order in which they run, up to the first possible effect.
 
+    Args:
+        reads_all: go on after that effect.
+
     Attributes:
+        files: those that were read.
         names: the installed modules until then.
         obstacle: file and line of that effect.
         sets_late: file and line that name a variable of `READ_AT_IMPORT`.
     """
 
-    def __init__(self, folder: Path, own: str = "") -> None:
+    def __init__(self, folder: Path, own: str = "", *, reads_all: bool = False) -> None:
+        self._reads_all = reads_all
         self._folder = folder
         self._own = own
-        self._read: set[Path] = set()
+        self.files: set[Path] = set()
         self.names: dict[str, None] = {}
         self.obstacle = ""
         self.sets_late = ""
@@ -97,9 +112,9 @@ class _ImportReader:
         return True
 
     def read_file(self, path: Path, package: str) -> None:
-        if path in self._read:
+        if path in self.files:
             return
-        self._read.add(path)
+        self.files.add(path)
         try:
             tree = ast.parse(path.read_bytes())
         except (OSError, SyntaxError, ValueError, RecursionError, MemoryError):
@@ -115,7 +130,7 @@ class _ImportReader:
                 place = f"{path.name}:{getattr(node, 'lineno', statement.lineno)}"
                 if READ_AT_IMPORT.match(_variable_set(node)):
                     self.sets_late = self.sets_late or place
-                if self.obstacle:
+                if self.obstacle and not self._reads_all:
                     continue
                 if _has_effect(node) or not self._follow(node, package, certain=node is statement):
                     self.obstacle = self.obstacle or place

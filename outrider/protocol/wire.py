@@ -79,7 +79,32 @@ class Heartbeat(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fie
 
 
 _Rank = Annotated[int, msgspec.Meta(ge=0, le=1 << 20)]
-OrderName = Literal["probe", "copy", "publish", "drop", "stop", "restart", "release", "unknown"]
+OrderName = Literal[
+    "probe", "copy", "publish", "drop", "stop", "restart", "hold", "release", "unknown"
+]
+
+
+class Placement(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """What launchers and schedulers need of the site's decision on a restart.
+
+    Launchers keep it, and use it for the restarts that they decide on while no order comes.
+
+    Attributes:
+        moves: node whose ranks move -> the spare that takes them.
+        avoided: nodes of the allocation that are not quarantined, but on which no rank may start.
+        suspects: those that were first to fail too often; they are the last choice.
+        failures: of the job in a row, without progress between them.
+        graceful: the job still trains, so its ranks get the time to save their last step.
+        attempt_fence: under which the attempt to end was started; 0: unknown. Pods that are all
+            started again count their attempts from an earlier number, under a higher fence.
+    """
+
+    moves: dict[str, str] = {}
+    avoided: tuple[str, ...] = ()
+    suspects: tuple[str, ...] = ()
+    failures: int = 0
+    graceful: bool = False
+    attempt_fence: int = 0
 
 
 class ReplayPlan(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -113,6 +138,8 @@ class Order(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         fence: the cluster's fencing number; 0: none. An agent drops an order whose fence is below
             the highest that it has seen for that job.
         without: nodes that must not take part in the job's next attempt (`restart`).
+        placement: the rest of the decision, for launchers (`restart`).
+        deadline_s: of `hold`, how long the launchers do not restart the attempt by themselves.
         resume: the rule of the snapshot that the next attempt resumes from (`restart`).
         stalled: take the ranks' stacks and flight records in place of a copy (`copy`).
         replay: what the later attempts of the submission `launch` do (`drop`).
@@ -139,6 +166,7 @@ class Order(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     rank_ranges: tuple[tuple[_Rank, _Rank], ...] = ()
     replay: ReplayPlan | None = None
     launch: str | None = None
+    placement: Placement | None = None
 
     def with_listed_ranks(self) -> "Order":
         """Return the order with `ranks` in place of `rank_ranges`."""

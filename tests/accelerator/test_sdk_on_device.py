@@ -17,7 +17,7 @@ from drills.accelerator import BACKEND, BACKEND_WITH_CPU, control
 from drills.accelerator.schedule import Schedule
 from outrider.protocol.area import CopyArea
 from outrider.sdk.devices.device import CpuDevice, device_of
-from outrider.sdk.restore.restoring import extremes
+from outrider.sdk.restore.collectives import extremes
 from outrider.sdk.state.randomness import RandomGenerators
 from outrider.snapshots.errors import SnapshotError
 from outrider.snapshots.shard import read_shard

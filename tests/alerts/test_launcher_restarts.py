@@ -11,7 +11,7 @@ from alerts.schedulers.launcher import LauncherRestarts
 from detectors.ledger.protocol import Control
 from drills.harness.deliveries import Leader, Receiver, row, until
 from drills.harness.stored_incidents import encoded
-from outrider.config.alerts import AlertsConfig
+from outrider.config.alerts import AlertsConfig, SpareCheck
 from outrider.config.targets import Target
 
 LOST = [{"slot": 1, "from": "n2", "to": None}]
@@ -82,3 +82,14 @@ async def test_scheduler_restarts_what_the_launchers_cannot(
     attempt = receiver.got[0][1]["data"]["attempt"]
     assert attempt == (1003 if why == "no launcher" else 2), "schedulers count the starts of a job"
     task.cancel()
+
+
+async def test_a_spare_in_the_allocation_is_checked_before_the_launchers_get_the_order(
+    leader: Leader,
+) -> None:
+    await report_job(leader, 1, "n1 n2", "n3 n4")
+    check = SpareCheck(command=("test", "{node}", "!=", "n3"))
+    order = row("r1", job="llm", attempt=1, replace=[{"slot": 1, "from": "n2", "to": "n3"}])
+    refusal = await LauncherRestarts(leader.ledger, check=check).restart(order)
+    assert (refusal.reason_code, refusal.detail.nodes) == ("spare_unfit", ("n3",))
+    assert await restart_ordered(leader, "n1") is None

@@ -15,7 +15,7 @@ from alerts.deliverer import Deliverer
 from alerts.sender import Attempt
 from detectors.core import incident_store
 from detectors.core.council import Council
-from detectors.core.standstills import Standstills
+from detectors.core.job_controller import JobController
 from detectors.ledger import statements
 from detectors.ledger.protocol import Lease
 from detectors.ledger.sqlite import SqliteLedger
@@ -83,7 +83,7 @@ def test_a_job_stands_with_an_incident_behind_every_obstacle(
 
 
 def overlook_jobs_that_stand(patch: Patch) -> None:
-    patch.setattr(Standstills, "advance", lambda *_: [])
+    patch.setattr(JobController, "advance", lambda *_: [])
 
 
 def page_once_for_each_incident(patch: Patch) -> None:

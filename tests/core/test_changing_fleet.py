@@ -129,7 +129,7 @@ def test_a_restart_takes_a_spare_that_has_joined_and_none_that_has_left() -> Non
     cluster.stepping = False
     cluster.run(45)
     assert [item.to for one in cluster.actions() for item in one.replace] == ["x0"]
-    assert cluster.council.recovery._free(set()) == []
+    assert cluster.council.recovery.nodes.free_spares(set()) == []
 
 
 def test_a_rack_that_has_joined_is_a_common_cause() -> None:

@@ -26,6 +26,7 @@ NODES = ("n1", "n2", "n3", "n4", "n5")
 ELSEWHERE = {
     "node.lost": ("test_first_faults.py", "test_a_lost_node_is_confirmed"),
     "node.unstable": ("test_unstable_nodes.py", "test_"),
+    "node.repeated_failures": ("test_job_controller.py", "test_a_node_that_keeps_its_failure"),
     "agent.lost": ("test_first_faults.py", "test_"),
     "path.broken": ("test_domain_lost.py", "test_"),
     "domain.lost": ("test_domain_lost.py", "test_"),

@@ -279,7 +279,7 @@ def test_next_leader_ends_a_crash_loop_on_progress() -> None:
         )
         driver.council.saved()
     driver.change_leader()
-    assert driver.council.recovery.failures["j1"].failures == 0
+    assert driver.council.recovery.planner.failures["j1"].failures == 0
 
 
 def test_reports_a_witness_behind_a_broken_path_once() -> None:
@@ -337,7 +337,10 @@ def test_new_job_with_the_name_of_an_ended_one_has_no_history() -> None:
     )
     assert driver.council.unsaved
     driver.change_leader()
-    assert not driver.council.recovery.failures and not driver.council.recovery.replaced
+    assert (
+        not driver.council.recovery.planner.failures
+        and not driver.council.recovery.planner.replaced
+    )
 
 
 @pytest.mark.parametrize("mode", ["act", "advise"])

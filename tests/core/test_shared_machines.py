@@ -7,7 +7,7 @@ import pytest
 from test_safety import CouncilDriver
 
 from detectors.core.council import Council
-from detectors.core.recovery import Spares
+from detectors.core.node_service import Spares
 from drills.harness.core_cluster import WITNESSES
 from outrider.config.policy import ScopeRule
 from outrider.fleet import Fleet, Job, Node
@@ -61,6 +61,7 @@ def test_machine_of_a_job_in_another_mode_is_not_taken_out(mode: Any, response: 
 def test_refused_restart_does_not_count_against_the_limit() -> None:
     driver = shared(job_restarts_max=1)
     driver.vote_faulty("n1")
+    report_job(driver, "A", 2, ("n0", 0), ("n8", 0))
     driver.vote_faulty("n0")
     assert restarted(driver) == ["A", "B"], "A has reached its limit"
     guard = driver.council.recovery.guard
@@ -124,7 +125,8 @@ def test_the_pool_keeps_its_size_whichever_nodes_fail_and_come_back(seed: int) -
         if free and chance.random() < 0.5:
             place = chance.randrange(2)
             out.append((working[place], f"i{number}"))
-            working[place] = spares.claim(f"i{number}", free)
+            working[place] = free[0]
+            spares.claimed[free[0]] = f"i{number}"
         elif out:
             node, incident = out.pop(chance.randrange(len(out)))
             spares.refill(node, incident)

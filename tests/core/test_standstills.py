@@ -46,7 +46,8 @@ def refusing(why: str) -> Cluster:
         cluster = running()
         cluster.command("pause" if why == "paused" else "maintenance_on", "j1")
         return cluster
-    cluster = running(**{"job_restarts_max" if why == "limit" else "crash_loop_attempts": 1})
+    limit = {"job_restarts_max" if why == "limit" else "crash_loop_attempts": 1}
+    cluster = running(node_failure_seconds=0.0, **limit)
     for _ in range(1 if why == "limit" else 2):
         cluster.kill(0)
         cluster.run(1)
@@ -78,7 +79,7 @@ def false_alarm_and_restarts(cluster: Cluster) -> None:
 
 
 def shown(cluster: Cluster) -> Standstill | None:
-    standing = cluster.council.standstills.jobs.get("j1")
+    standing = cluster.council.jobs.outages.jobs.get("j1")
     return standing.shown if standing else None
 
 
@@ -196,7 +197,7 @@ def test_a_job_whose_rack_is_lost_stands_for_want_of_spares() -> None:
     assert "4 nodes to replace, 1 spares" in carried(cluster).why and pages(cluster)
 
 
-def test_an_attempt_that_never_reports_stands() -> None:
+def test_an_attempt_that_never_reports_is_restarted_at_its_limit() -> None:
     cluster = running(init_seconds=50.0)
     cluster.kill(0)
     cluster.run(1)
@@ -204,7 +205,7 @@ def test_an_attempt_that_never_reports_stands() -> None:
     cluster.run(45)
     assert shown(cluster) is None
     cluster.run(10)
-    assert carried(cluster).attempt == 2 and pages(cluster)
+    assert carried(cluster).attempt == 2 and restarts(cluster)[-1].target.attempt == 2
 
 
 def test_a_lost_node_that_comes_back_to_a_job_that_hangs_leaves_an_incident() -> None:
@@ -317,7 +318,7 @@ def test_the_state_of_version_2_says_what_became_of_a_restart(mode: str, code: s
     for restart in restarts(cluster):
         cluster.result(restart, "done")
     state = msgspec.json.decode(msgspec.json.encode(cluster.council.snapshot()))
-    assert state["version"] == 3
+    assert state["version"] == 4
     del state["standstills"], state["recovery"]["restarts"]
     new_leader(cluster, state | {"version": 2})
     cluster.run(190)

@@ -8,6 +8,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from outrider.launcher import coordinator as module
+from outrider.launcher import restart_budget
 from outrider.launcher.coordinator import NO_NODE, Coordinator, JobPlan, Phase
 from outrider.launcher.messages import (
     Ended,
@@ -23,6 +24,7 @@ from outrider.launcher.messages import (
     Stop,
     ToLauncher,
 )
+from outrider.protocol.wire import Placement
 
 TICK = 0.1
 
@@ -49,7 +51,7 @@ class SimulatedJob:
 
     def __init__(self, nodes: int = 2, spares: int = 0, **plan: object) -> None:
         self.now = 100.0
-        settings = {"nodes_min": nodes, "nodes_max": nodes, "node_seconds": 30.0} | plan
+        settings = {"nodes_min": nodes, "nodes_max": nodes, "wait_seconds": 30.0} | plan
         self.plan = JobPlan(job="j", **settings)  # type: ignore[arg-type]
         self.coordinator = Coordinator(self.plan, "n0", self.now)
         self.layout = Layout()
@@ -238,7 +240,7 @@ FULL_DISK = "OSError: [Errno 28] No space left on device: 'step-{}'"
 def test_only_an_incurable_error_that_returns_soon_ends_the_restarts(
     errors: list[str], helped_seconds: float, starts: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(module, "HELPED_SECONDS", helped_seconds)
+    monkeypatch.setattr(restart_budget, "HELPED_SECONDS", helped_seconds)
     job = SimulatedJob(nodes=1, max_restarts=3)
     for attempt, error in enumerate(errors, 1):
         said = error.format(attempt)
@@ -317,7 +319,7 @@ def test_does_not_start_on_a_quarantined_node_while_its_replacement_may_come() -
     job.wait(module.REPLACEMENT_SECONDS - job.plan.order_seconds - 2)
     assert job.launchers["n0"].attempt == 1
     job.wait(2)
-    assert job.launchers["n0"].attempt == 2, "the wait has an end"
+    assert job.running_on == ("n0", "n2"), "the wait has an end"
 
 
 def test_a_release_ends_the_wait_for_a_replacement() -> None:
@@ -351,7 +353,7 @@ def test_second_fault_during_a_restart_is_carried_out() -> None:
 def test_ends_when_no_node_is_left_for_a_slot() -> None:
     job = SimulatedJob(nodes=3)
     job.kill("n1")
-    job.wait(job.plan.node_seconds + 5)
+    job.wait(job.plan.wait_seconds + 5)
     assert job.coordinator.exit_code == NO_NODE
 
 
@@ -437,7 +439,7 @@ def test_minority_of_a_partition_starts_nothing() -> None:
 def test_survives_any_sequence_of_faults(seed: int) -> None:
     """Whatever happens, one attempt runs at a time, and the job runs while nodes are left."""
     chance = random.Random(seed)
-    job = SimulatedJob(nodes=3, spares=2, max_restarts=10_000, node_seconds=1e6)
+    job = SimulatedJob(nodes=3, spares=2, max_restarts=10_000, wait_seconds=1e6)
     next_number = 5
     for _ in range(12):
         alive = [one.node for one in job.launchers.values() if one.alive]
@@ -529,3 +531,53 @@ def test_launcher_that_was_cut_off_alone_has_the_weaker_claim() -> None:
     job.coordinator = Coordinator.take_over(job.plan, "n2", job.layout, job.now, after_silence=True)
     job.introduce(job.launchers["n2"])
     assert job.coordinator.claim("", 0, job.now).strength < first.claim("", 0, job.now).strength
+
+
+def test_evictions_do_not_use_up_the_restarts() -> None:
+    job = SimulatedJob(nodes=2, max_restarts=1)
+    for number in range(2, 7):
+        job.send(job.running_on[1], Leaving(reason="SIGTERM"))
+        job.kill(job.coordinator.layout.slots[1])
+        job.join(SimulatedLauncher(f"n{number}", number))
+        job.wait(3)
+        assert job.running_on == ("n0", f"n{number}")
+
+
+def test_ranks_leave_a_node_that_was_first_to_fail_twice() -> None:
+    job = SimulatedJob(nodes=2, spares=2)
+    for expected in ("n1", "n2", "n2", "n3"):
+        job.exit(job.running_on[1], 1, trained=False)
+        job.wait(1)
+        assert job.running_on == ("n0", expected)
+
+
+def test_an_order_names_the_spare() -> None:
+    job = SimulatedJob(nodes=2, spares=3)
+    placement = Placement(moves={"n1": "n4"}, avoided=("n2",))
+    job.send("n0", RestartOrder(attempt=1, fence=9, without=("n1",), placement=placement))
+    assert job.running_on == ("n0", "n4")
+    job.kill("n4")
+    job.wait(3)
+    assert job.running_on == ("n0", "n3"), "without a site, the last order still counts"
+
+
+def test_an_order_for_an_earlier_start_with_the_same_attempt_is_ignored() -> None:
+    job = SimulatedJob(nodes=2)
+    job.send("n0", RestartOrder(attempt=1, fence=9, placement=Placement(attempt_fence=6)))
+    assert job.coordinator.layout.attempt == 1
+    job.send("n0", RestartOrder(attempt=1, fence=9, placement=Placement(attempt_fence=7)))
+    assert job.coordinator.layout.attempt == 2
+
+
+def test_launchers_wait_for_as_long_as_the_site_holds_the_restart_back() -> None:
+    job = SimulatedJob(nodes=2)
+    job.launchers["n0"].site_acts = True
+    job.launchers["n0"].attempt = 1
+    job.introduce(job.launchers["n0"])
+    job.exit("n1", -9)
+    for _ in range(12):
+        job.send("n0", Ping(held=True))
+        job.wait(5)
+    assert job.coordinator.layout.attempt == 1
+    job.wait(11)
+    assert job.coordinator.layout.attempt == 2

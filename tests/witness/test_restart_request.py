@@ -4,7 +4,7 @@ from typing import Any
 
 import pytest
 
-from detectors.operators.restart_request import request_restart
+from detectors.operators.restart_request import request_restart, request_snapshot
 from outrider.errors import OutriderError
 
 ORDERED = {"event": "action", "action": "restart"}
@@ -56,3 +56,14 @@ def test_waits_until_the_order_is_accepted() -> None:
 def test_fails_with_the_reason(history: list[dict[str, Any]], why: str) -> None:
     with pytest.raises(OutriderError, match=why):
         restart(*history)
+
+
+def test_save_names_the_committed_step_or_why_there_is_none() -> None:
+    def save(*history: dict[str, Any]) -> str:
+        return request_snapshot(FakeWitness(*history), "j", "ann", "", sleep=lambda _: None)
+
+    ordered = {"event": "action", "action": "snapshot"}
+    done = {"event": "result", "action": "snapshot", "outcome": "done", "detail": {"step": 41}}
+    assert save(ordered, done) == "job j has saved step 41"
+    with pytest.raises(OutriderError, match="not saved: its ranks have not committed"):
+        save(ordered, {"event": "result", "action": "snapshot", "outcome": "timed_out"})

@@ -10,7 +10,7 @@ const EVERY_MS = 2000;
 const NODES_MAX = 200;
 /** Jobs on the first page. */
 const FIRST_JOBS = 6;
-const STATES = ["standing", "restarting", "failed", "unknown", "running", "ended"];
+const STATES = ["standing", "restarting", "failed", "unknown", "queued", "suspended", "running", "ended"];
 
 const stepTime = (job) => (job.standing ? t("no steps") : job.step_s === null ? t("unknown") : span(job.step_s));
 const age = (job) => (job.began ? span(Date.now() / 1000 - job.began) : t("unknown"));
@@ -21,7 +21,8 @@ const urgency = (job) => STATES.indexOf(job.state) - isFaulty(job) / 2;
 const JobState = ({ job }) => (isFaulty(job)
   ? html`<span class="chip s-fault">${t("running")}</span>${faultsOf(job).slice(0, 1).map((one) => html`<a href=${link("incident", one.incident)}>${faultText(one.fault, state.faults)}</a>`)}`
   : html`<${Chip} state=${job.state} />${job.state === "running" && job.phase ? t(text(job.phase)) : ""}`);
-const Standing = ({ job }) => (job.standing ? html`<p class="bad standing" role="status">${text(job.standing)}</p>` : null);
+const Standing = ({ job }) => (job.standing ? html`<p class="bad standing" role="status">${text(job.standing)}</p>`
+  : job.condition && job.state !== "ended" ? html`<p role="status">${text(job.job)}: ${text(job.condition)}</p>` : null);
 
 export function JobsPage() {
   const [jobs, error] = useAnswer(() => ask("/console/api/jobs"), "jobs", EVERY_MS);

@@ -117,6 +117,8 @@ def add_routes(pages: Pages, metrics: Metrics, fleet: Callable[[], Fleet], polic
         ("false_alarm", "incident"),
         ("release", "node"),
         ("restart", "job"),
+        ("move", "job"),
+        ("save", "job"),
         ("reset_brake", ""),
     ):
         _add_once(pages, fleet, policy, kind, key)
@@ -176,6 +178,7 @@ def _add_once(
         body = await small_body(request)
         target = _text(body, key) if key else "*"
         scope = pages.scope(request, Role.OPERATOR)
+        origin = _origin(body, pages.caller(request))
         if key == "job":
             _check_own_job(scope, fleet(), target)
         if key == "incident":
@@ -190,9 +193,15 @@ def _add_once(
         elif key == "job":
             await check_job(ledger, fleet(), target, scope)
             status = await pages.status()
-            check_restart(status, policy, target)
+            check_restart(status, policy, target, "saved" if kind == "save" else "restarted")
             await check_no_restart_pending(ledger, status, policy, target)
-        await put_command(ledger, kind, target, _origin(body, pages.caller(request)))
+        if kind == "move":
+            node = _text(body, "node")
+            history = pages.recent_state.jobs.get(target)
+            if history is None or all(name != node for name, _ in history.slots):
+                raise Refusal(409, "move", f"job {target} has no ranks on {node!r}")
+            origin = msgspec.structs.replace(origin, nodes=(node,))
+        await put_command(ledger, kind, target, origin)
         return answer({"ok": True, "order": kind, "target": target})
 
     pages.add("POST", f"/v1/{kind}", post, Role.OPERATOR, teams=key in ("incident", "job"))
@@ -401,8 +410,8 @@ async def _in_maintenance(ledger: Ledger, name: str) -> bool:
     )
 
 
-def check_restart(status: SiteStatus, policy: Policy, job: str) -> None:
-    """Check that a job can be restarted now. Raise Refusal if not."""
+def check_restart(status: SiteStatus, policy: Policy, job: str, verb: str = "restarted") -> None:
+    """Check that a job can be restarted, or saved, now. Raise Refusal if not."""
     known = status.jobs.get(job)
     obstacles = {
         "it has ended": known is not None and known.ended and known.standstill is msgspec.UNSET,
@@ -412,7 +421,7 @@ def check_restart(status: SiteStatus, policy: Policy, job: str) -> None:
     }
     for why, applies in obstacles.items():
         if applies:
-            raise Refusal(409, "restart", f"job {job} is not restarted: {why}")
+            raise Refusal(409, "restart", f"job {job} is not {verb}: {why}")
 
 
 async def check_no_restart_pending(

@@ -13,7 +13,7 @@ import aiohttp
 import msgspec
 
 from detectors.ledger.protocol import Ledger
-from detectors.ledger.views import JobStatus
+from detectors.ledger.views import CouncilView, JobStatus
 from detectors.witness.history.job_time import Spell
 from detectors.witness.history.recorder import HistoryRecorder
 from outrider.config.security import SecuritySection
@@ -76,6 +76,12 @@ class LeaderHistory:
         """Return the answer to other witnesses."""
         states = self._own.job_states({})
         return {job: Goodput(one.began, one.goodput) for job, one in states.items()}
+
+    async def job_statuses(self, council: CouncilView) -> dict[str, JobStatus]:
+        """Return each listed job as `status` and the console show it."""
+        now, wall = self._ledger.clock.monotonic(), self._ledger.clock.wall()
+        states = await self.job_states(council.standing(now, wall))
+        return council.with_conditions(states, now, wall)
 
     async def job_states(self, standing: Mapping[str, Standstill]) -> dict[str, JobStatus]:
         """Return the state of each listed job, with the leader's age and goodput."""

@@ -11,12 +11,14 @@ The place of the rank's device follows the stack, because a driver that hangs wo
 import contextlib
 import dis
 import faulthandler
+import json
 import os
 import select
 import signal
 import socket
 import sys
 import threading
+from collections.abc import Mapping
 from types import FrameType
 from typing import Final
 
@@ -36,10 +38,12 @@ class StackReporter(threading.Thread):
     Args:
         path: the agent's socket.
         training_thread: its identifier.
+        identity: job, launch, attempt and rank of a process that has not attached yet.
     """
 
-    def __init__(self, path: str, training_thread: int) -> None:
+    def __init__(self, path: str, training_thread: int, identity: Mapping[str, object]) -> None:
         super().__init__(name="outrider-stack", daemon=True)
+        self._hello = json.dumps({"hello": "stack", **identity}).encode() + b"\n"
         self.path = path
         self.training_thread = training_thread
 
@@ -48,7 +52,7 @@ class StackReporter(threading.Thread):
         with contextlib.suppress(OSError), socket.socket(socket.AF_UNIX) as connection:
             connection.connect(self.path)
             check_listener(connection)
-            connection.sendall(b'{"hello": "stack"}\n')
+            connection.sendall(self._hello)
             connection.setblocking(False)  # a signal handler must never wait for the agent
             is_ours = not _has_handler(SIGNAL)
             if is_ours:
@@ -70,14 +74,14 @@ class StackReporter(threading.Thread):
                     connection.send(place.line().encode())
 
 
-def report_stacks(path: str, training_thread: int) -> None:
+def report_stacks(path: str, training_thread: int, **identity: object) -> None:
     """Answer the requests of the agent at `path` from now on; one thread serves the process."""
     for thread in threading.enumerate():
         if isinstance(thread, StackReporter) and thread.path == path:
             thread.training_thread = training_thread
             return
     with contextlib.suppress(RuntimeError):  # no thread can be started
-        StackReporter(path, training_thread).start()
+        StackReporter(path, training_thread, identity).start()
 
 
 def format_stack(frame: FrameType | None) -> str:

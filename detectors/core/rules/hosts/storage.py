@@ -13,6 +13,7 @@ from detectors.core.rules.base import Handler, Rule, RuleContext
 from detectors.core.rules.network.shared_ports import Locate
 from detectors.core.suspicions import Suspicion
 from detectors.core.table_shares import TableReserve
+from outrider.catalogue import FAULTS
 from outrider.incidents import Evidence, VoteDetails, confirmation, vote_key
 from outrider.signals import Signal, StoragePayload, Subject
 
@@ -253,12 +254,17 @@ class StorageRule(Rule):
         return _SHARED[causes[0].level], causes[0].name
 
     def _answers(self, where: str, node: str, now: float) -> None:
-        if not self._hanging[where]:
+        # A client that has died meanwhile will never say that it is served again.
+        if all(map(self._is_silent, self._hanging[where])):
+            self._hanging[where].clear()
             self._begun.pop(where, None)
             if (subject := self._suspects.pop(where, None)) is not None:
                 self.suspicions.retract_subject(
                     "storage.hang", subject, now, f"{where} answers {node} again"
                 )
+
+    def _is_silent(self, node: str) -> bool:
+        return any(FAULTS[known.fault].loses_host for known in self.suspicions.of_node(node))
 
     def job_stalled(self, job: str, now: float, text: str) -> None:
         """Handle a job that makes no progress: storage that hangs under it is the reason."""

@@ -21,7 +21,7 @@ from detectors.core.rules.hosts.messages import reason_of
 from detectors.core.rules.hosts.silent_nodes import SilenceRule
 from detectors.core.rules.jobs.rank_errors import RankErrors
 from detectors.core.rules.network.port_links import PEER_ERROR_SECONDS
-from detectors.core.state import JobState
+from detectors.core.state import JobState, observed_t
 from outrider.catalogue import FAULTS
 from outrider.catalogue.message_book import MessageBook
 from outrider.incidents import OF_A_MACHINE, Evidence, StopKind, VoteDetails, confirmation, vote_key
@@ -155,8 +155,14 @@ class ExitRule(Rule):
             return
         if rank is not None:
             state.exits[rank] = (code, now)
+        if payload.error and rank is not None:
+            self._errors.add_exception(state, rank, payload.error, now)
+        if not reason and _precedes_teardown(state, code, payload):
+            state.planned, state.ended, state.outcome = "", False, None
         self._note_outcome(state, rank, code, reason, now)
         if reason in PLANNED or (state.phase == "end" and code == 0):
+            if not state.planned:
+                state.planned_t = observed_t(signal, payload, now)
             self._planned(state, reason or "end", now)
             return
         if (
@@ -401,6 +407,9 @@ class ExitRule(Rule):
             culprit, repair = message.culprit or FAULTS[fault].culprit, message.repair
             if culprit in OF_A_MACHINE or culprit == "switch":
                 culprit, repair = "none", "investigate"
+        elif exception := self._errors.exception_of(state, rank):
+            text = f"{text}: {exception.text}"
+            more = (*more, exception)
         if (key_subject := state.exit_keys.assign(rank, fault, response)) is None:
             return
         if key_subject.rank is None:
@@ -441,6 +450,17 @@ class ExitRule(Rule):
 @lru_cache(maxsize=16)  # every rank of a job reports its stop
 def _planned_key(job: str, incarnation: str) -> str:
     return vote_key("job.planned_stop", Subject(job=job), incarnation)
+
+
+def _precedes_teardown(state: JobState, code: int, payload: ProcessExitPayload) -> bool:
+    """Return whether a rank's failure is why its launchers have ended the other ranks.
+
+    Agents send what they have stored node by node, so it may arrive after the others' exits. A
+    launcher marks each rank that it has ended, and this one has no such mark.
+    """
+    is_teardown = state.job.launcher and state.planned == "cancelled"
+    is_later = payload.observed_s is not None and payload.observed_s > state.planned_t
+    return is_teardown and not is_later and code != 0 and code not in VICTIM_CODES
 
 
 def _outcome(state: JobState) -> StopKind:

@@ -358,7 +358,7 @@ class HangRule(Rule):
         self.wake_at(min(later.values(), default=inf))
         states = (jobs[name] for name in sorted(jobs.keys() - later.keys()))
         self._judge_jobs(
-            [one for one in states if one.reported and not one.ended and one.outcome is None], now
+            [one for one in states if one.is_watched and not one.ended and one.outcome is None], now
         )
         self._due = max(self._due, now + 0.05)
 
@@ -370,12 +370,7 @@ class HangRule(Rule):
         None: the job has no pace.
         """
         phase = state.phase or ("train" if state.stepping else "init")
-        default = float(getattr(self.policy, f"{phase}_seconds", self.policy.init_seconds))
-        own = self.policy.jobs.get(state.name)
-        if own is not None and own.hang_seconds is not None and phase in ("train", "data"):
-            hard = own.hang_seconds
-        else:
-            hard = state.limit(phase, default)
+        hard = state.phase_limit(phase, self.policy)
         if phase in ("idle", "end"):
             return None, float("inf")
         usual = state.steps.value

@@ -58,6 +58,22 @@ class RankErrors:
         self._messages = messages
         self._errors: dict[str, _ErrorsOfJob] = {}
         self._last_words: dict[str, _ErrorsOfJob] = {}
+        #: Job -> rank -> the exception that ended it, also if the catalogue does not know it.
+        self._exceptions: dict[str, dict[int, Evidence]] = {}
+
+    def add_exception(self, state: JobState, rank: int, text: str, now: float) -> None:
+        """Keep the exception with which a rank has ended, as its launcher reports it."""
+        known = self._exceptions.setdefault(state.name, {})
+        if len(known) < ERRORS_MAX:
+            known[rank] = confirmation(now, "rank_error", Subject(job=state.name, rank=rank), text)
+        if len(self._exceptions) > JOBS_MAX:
+            del self._exceptions[next(iter(self._exceptions))]
+        report = Signal(t=now, kind="rank_error", job=state.name, rank=rank, text=text)
+        self.add(state, report, RankErrorPayload(), now)
+
+    def exception_of(self, state: JobState, rank: int) -> Evidence | None:
+        """Return the exception that has ended a rank."""
+        return self._exceptions.get(state.name, {}).get(rank)
 
     def add(self, state: JobState, signal: Signal, payload: RankErrorPayload, now: float) -> None:
         """Keep an error. The SDK sends only its text, an agent the name of its entry too."""
@@ -121,3 +137,4 @@ class RankErrors:
         """Forget all errors of a job."""
         self._errors.pop(job, None)
         self._last_words.pop(job, None)
+        self._exceptions.pop(job, None)

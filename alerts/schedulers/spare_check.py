@@ -1,0 +1,34 @@
+"""Run the site's health check on the spares of a restart, right before they are used."""
+
+import asyncio
+
+from alerts.sender import Attempt
+from alerts.webhook_schema import Data
+from outrider.config.alerts import SpareCheck
+from outrider.incidents import ResultDetail
+from outrider.system.site_commands import fill, run_command, unsafe_value
+
+
+async def refuse_unfit_spares(check: SpareCheck, order: Data) -> Attempt | None:
+    """Return the refusal of a restart whose spares do not all pass; None: they do.
+
+    The refusal names the spares that failed, so that the job's controller chooses others.
+    """
+    if not check.command:
+        return None
+    job = order.job or ""
+    if (reason := unsafe_value(check.command, {"job": job})) is not None:
+        return _refusal(reason, "unsafe_name")  # the spare is not at fault
+    spares = sorted({move.to for move in order.replace if move.to})
+    commands = (fill(check.command, {"node": node, "job": job}) for node in spares)
+    runs = await asyncio.gather(*(run_command(words, check.timeout_seconds) for words in commands))
+    unfit = {node: run.failure for node, run in zip(spares, runs, strict=True) if run.failure}
+    if not unfit:
+        return None
+    failures = "; ".join(f"{node}: {why}" for node, why in unfit.items())
+    return _refusal(f"spare failed its check: {failures}", "spare_unfit", tuple(unfit))
+
+
+def _refusal(reason: str, code: str, nodes: tuple[str, ...] | None = None) -> Attempt:
+    detail = ResultDetail(reason_code=code, result="failed", nodes=nodes)
+    return Attempt(outcome="refused", reason=reason, reason_code=code, detail=detail)

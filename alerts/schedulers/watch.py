@@ -1,0 +1,125 @@
+"""Keep in the ledger what a scheduler says of its nodes, and of the jobs that do not train.
+
+The jobs' controller reads that (`detectors.core.scheduler_view`). While all jobs train, the
+scheduler only gets a request for its nodes now and then.
+"""
+
+import asyncio
+from collections.abc import Callable
+from typing import Final
+
+import msgspec
+import structlog
+
+from alerts.schedulers.base import JobReader, NodeState, Scheduler, SchedulerError
+from detectors.core.scheduler_view import ScheduledJob, SchedulerView
+from detectors.ledger.protocol import SCHEDULER_VIEW, Control, Ledger, LedgerError
+from detectors.ledger.views import CouncilView, read_leader_state
+from outrider.errors import InputError
+from outrider.incidents import JobCondition, Lifecycle
+
+#: Interval of the questions about jobs, seconds.
+POLL_SECONDS: Final = 5.0
+#: Interval of the readings of all nodes while a job waits for one, seconds.
+WAITING_SECONDS: Final = 15.0
+#: How long an answer counts if no deliverer renews it, seconds.
+KEPT_SECONDS: Final = 300.0
+#: Jobs that are asked about in one turn, those that stopped last first; idle nodes that are named.
+JOBS_MAX: Final = 32
+IDLE_MAX: Final = 64
+#: A job that was stopped is asked about for this long: it may be queued again, seconds.
+STOPPED_SECONDS: Final = 120.0
+
+log = structlog.get_logger()
+
+
+class SchedulerWatch:
+    """Reads one scheduler.
+
+    Args:
+        nodes_seconds: interval of the readings of all nodes; 0: only while a job waits for one.
+    """
+
+    def __init__(self, ledger: Ledger, scheduler: Scheduler, nodes_seconds: float) -> None:
+        self._ledger = ledger
+        self._scheduler = scheduler
+        self._nodes_seconds = nodes_seconds
+        self._nodes: dict[str, NodeState] = {}
+        self._nodes_t = float("-inf")
+        #: The last view in the ledger, and when it was written. One of another deliverer may be.
+        self._written = (SchedulerView(), float("-inf"))
+
+    async def run(self, is_leading: Callable[[], bool]) -> None:
+        """Read until cancelled, whenever this deliverer holds the lease."""
+        while True:
+            await asyncio.sleep(POLL_SECONDS)
+            try:
+                if is_leading():
+                    await self.once()
+            except LedgerError as error:
+                log.warning("ledger_unreachable", error=str(error))
+            except Exception:  # an answer in an unknown format must not end the deliveries
+                log.exception("scheduler_watch_bug", target=self._scheduler.name)
+
+    async def once(self) -> None:
+        """Read what is due, and write the view if it has changed or will expire."""
+        council = read_leader_state((await self._ledger.leader_state()).council)
+        now = self._ledger.clock.monotonic()
+        is_waiting = any(job.reason_code == "no_node" for job in council.conditions.values())
+        intervals = filter(None, (self._nodes_seconds, WAITING_SECONDS if is_waiting else 0.0))
+        if any(now - self._nodes_t >= seconds for seconds in intervals):
+            await self._read_nodes(now)
+        nodes = self._nodes
+        idle = (name for name, node in sorted(nodes.items()) if node.in_service and not node.busy)
+        view = SchedulerView(
+            drained={
+                name: node.reason for name, node in nodes.items() if node.drained and not node.ours
+            },
+            returned={
+                name: self._nodes_t
+                for name, confirmed_t in council.recovery.confirmed_t.items()
+                if confirmed_t < self._nodes_t and name in nodes and nodes[name].in_service
+            },
+            idle=tuple(idle)[:IDLE_MAX],
+            jobs=await self._read_jobs(council, now),
+        )
+        if view != self._written[0] or now - self._written[1] >= KEPT_SECONDS / 3:
+            body = msgspec.Raw(msgspec.json.encode(view))
+            name = self._scheduler.name
+            await self._ledger.put_control(
+                Control(kind=SCHEDULER_VIEW, key=name, body=body, seconds_left=KEPT_SECONDS)
+            )
+            self._written = (view, now)
+
+    async def _read_nodes(self, now: float) -> None:
+        """Read all nodes; if the scheduler does not answer, what it said last still holds."""
+        try:
+            self._nodes = await self._scheduler.nodes()
+            self._nodes_t = now
+        except (SchedulerError, InputError) as error:
+            log.warning("scheduler_unreadable", target=self._scheduler.name, error=str(error))
+
+    async def _read_jobs(self, council: CouncilView, now: float) -> dict[str, ScheduledJob]:
+        scheduler = self._scheduler
+        if not isinstance(scheduler, JobReader):
+            return {}
+        asked = [item for item in council.conditions.items() if _is_in_doubt(item[1], now)]
+        found = {}
+        for name, condition in sorted(asked, key=lambda item: -item[1].since)[:JOBS_MAX]:
+            try:
+                job = await scheduler.job(name, condition.launch)
+            except (SchedulerError, InputError) as error:
+                log.warning("scheduler_unreadable", target=scheduler.name, error=str(error))
+                return self._written[0].jobs
+            if job is not None:
+                found[name] = msgspec.structs.replace(
+                    job, launch=condition.launch, attempt=condition.attempt
+                )
+        return found
+
+
+def _is_in_doubt(condition: JobCondition, now: float) -> bool:
+    """Return whether the scheduler's answer could change the state of a job."""
+    if condition.state is Lifecycle.FINISHED:
+        return condition.reason_code == "stopped" and now < condition.since + STOPPED_SECONDS
+    return condition.state is not Lifecycle.STARTING

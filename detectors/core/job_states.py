@@ -1,0 +1,417 @@
+"""Derive the state of a job, and its next step, from what is known about it now.
+
+`RULES` is an ordered table, and the first rule that applies gives the state. No rule looks at the
+state before, so the result does not depend on the order in which the facts became known.
+docs/explanation/job-states.md shows the states.
+"""
+
+from collections.abc import Callable
+from dataclasses import dataclass
+from enum import Enum, auto
+from typing import Final
+
+from detectors.core.recovery import NewestRestart
+from detectors.core.scheduler_view import ScheduledJob
+from outrider.config.policy import Policy
+from outrider.incidents import (
+    NEEDS_APPROVAL,
+    OBSERVED,
+    RESTARTING,
+    STORAGE_HANGS,
+    JobCondition,
+    JobStop,
+    Lifecycle,
+)
+from outrider.shell_commands import outrider_command
+from outrider.standstill_text import refusal_kind, restart_advice
+
+#: Views that arrive within this time of a decision may be older than it.
+VIEW_LAG_SECONDS: Final = 1.0
+#: How long the cause of a failed rank may take to be confirmed: the life of a vote.
+CAUSE_SECONDS: Final = 10.0
+#: Ranks that are stopped within this time of a refused restart were stopped for the same fault.
+TEARDOWN_SECONDS: Final = 15.0
+#: How long some pods of a job may hold their GPUs while others wait for a node, before operators
+#: are notified. A drained pod is replaced within seconds, or after the pull of an image.
+PARTIAL_SECONDS: Final = 300.0
+#: Refusals that do not pass by themselves.
+_FINAL_REFUSALS: Final = frozenset({"crash_loop", "approval"})
+
+
+class Step(Enum):
+    """What the controller does next for a job."""
+
+    NOTHING = auto()
+    RESTART = auto()
+    GIVE_UP = auto()
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class WantedRestart:
+    """A restart that an open incident asks for, as it would be planned now.
+
+    Attributes:
+        refusal: why it would be refused; None: it is allowed.
+        differs: its nodes are not those of the last order.
+        has_lost_spare: that order names a spare that is unfit by now.
+        lacking: nodes that the job must leave, and for which no spare is known.
+    """
+
+    refusal: str | None
+    differs: bool
+    has_lost_spare: bool = False
+    lacking: tuple[str, ...] = ()
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class JobFacts:
+    """All that is known of the present attempt of a job. Times are the leader's clock, seconds.
+
+    Attributes:
+        since: when it last trained, or started.
+        stop: why it makes no progress, as most witnesses see it; None: they see no reason.
+        is_down: it has an outage; `is_given_up`: no one wants this attempt back.
+        is_starting: it has not finished a step yet.
+        phase_seconds: the limit of its present phase.
+        scheduled: what its scheduler says; None: nothing.
+        restart: the last decision on its restart; `is_saving`: that waits for a snapshot.
+        effect_due_t: by when an ordered restart must have started the next attempt.
+        offer_has_changed: its scheduler has other nodes to offer than when that order failed.
+        wanted: None if no open incident asks for a restart.
+        storage: the file system that hangs under it; empty: none does.
+        fault: the class of the confirmed cause of its stop; empty: there is none.
+        holds: the refusal that an operator's restart would get; empty: none.
+        approval_t: when the approval that its restart waits for expires; None: never.
+        is_stopped_by_outrider: it runs on a node that is quarantined, or has launchers: then
+            Outrider's own actions end its ranks.
+    """
+
+    job: str
+    launch: str
+    attempt: int
+    now: float
+    since: float
+    policy: Policy
+    stop: JobStop | None = None
+    is_down: bool = False
+    is_given_up: bool = False
+    is_starting: bool = False
+    phase_seconds: float = 0.0
+    scheduled: ScheduledJob | None = None
+    restart: NewestRestart | None = None
+    is_saving: bool = False
+    effect_due_t: float = 0.0
+    offer_has_changed: bool = False
+    wanted: WantedRestart | None = None
+    storage: str = ""
+    fault: str = ""
+    holds: str = ""
+    approval_t: float | None = None
+    has_launchers: bool = False
+    is_stopped_by_outrider: bool = False
+
+    @property
+    def scheduler_state(self) -> str:
+        """The state of the job in its scheduler; empty: unknown."""
+        return self.scheduled.state if self.scheduled is not None else ""
+
+    @property
+    def keeps_launchers(self) -> bool:
+        """Whether its scheduler still runs launchers of it, which may wait for each other."""
+        return self.has_launchers and self.scheduler_state in ("running", "partial")
+
+    @property
+    def order(self) -> NewestRestart | None:
+        """The last decision on its restart, unless that was a refusal."""
+        return self.restart if self.restart is not None and self.restart.refused is None else None
+
+    @property
+    def advice(self) -> str:
+        """What brings the job back, if nothing more specific is known."""
+        order = self.order
+        if self.scheduler_state == "gone" or (order and order.error_code == "job_failed"):
+            return "submit it again"
+        return restart_advice(self.job, "", self.holds)
+
+
+def is_outage(facts: JobFacts, stop: JobStop) -> bool:
+    """Return whether a stop that a witness reports is one that operators must learn of."""
+    overdue = 0 < facts.policy.queue_seconds < stop.seconds
+    match facts.scheduler_state:
+        case "cancelled":
+            return False
+        case "suspended" | "held" if facts.order is None:
+            return overdue
+    if stop.kind == "finished":
+        return bool(stop.ranks_left) and stop.seconds > facts.phase_seconds
+    if stop.kind not in ("stopped", "quiet", "cancelled"):
+        return True
+    if stop.kind != "cancelled" and _was_stopped_for_a_fault(facts, stop):
+        return True
+    if facts.scheduler_state == "partial" or (stop.kind == "stopped" and facts.keeps_launchers):
+        return stop.seconds > PARTIAL_SECONDS
+    return facts.scheduler_state == "pending" and overdue
+
+
+def _was_stopped_for_a_fault(facts: JobFacts, stop: JobStop) -> bool:
+    """Return whether ranks were stopped because of a fault, and so must come back."""
+    restart = facts.restart
+    if restart is None:
+        return False
+    stopped_t = facts.now - stop.seconds
+    if stop.kind == "quiet":
+        return stopped_t <= restart.decided_t + VIEW_LAG_SECONDS
+    if restart.refused is None:
+        is_open = restart.outcome is None or restart.error_code == "no_spare"
+        return is_open or stopped_t <= facts.effect_due_t
+    return facts.is_stopped_by_outrider and stopped_t <= restart.decided_t + TEARDOWN_SECONDS
+
+
+@dataclass(frozen=True, slots=True)
+class Finding:
+    """The answer of a rule: a `JobCondition` without the facts, and the next step."""
+
+    state: Lifecycle
+    reason_code: str = ""
+    why: str = ""
+    advice: str = ""
+    until: float | None = None
+    step: Step = Step.NOTHING
+
+
+# --- people and schedulers win ---
+
+
+def _cancelled(facts: JobFacts) -> Finding | None:
+    if facts.is_given_up:
+        return Finding(Lifecycle.FINISHED, "cancelled", "It was cancelled or given up")
+    if facts.scheduler_state != "cancelled":
+        return None
+    return Finding(
+        Lifecycle.FINISHED, "cancelled", "It was cancelled or given up", step=Step.GIVE_UP
+    )
+
+
+def _suspended(facts: JobFacts) -> Finding | None:
+    state = facts.scheduler_state
+    order = facts.order
+    is_held_for_order = order is not None and (order.outcome != "done" or _is_under_way(facts))
+    if state != "suspended" and (state != "held" or is_held_for_order):
+        return None
+    why = f"It is {state} in its scheduler"
+    return Finding(Lifecycle.SUSPENDED, state, why, "resume it there", _queue_limit(facts))
+
+
+# --- a fault asks for a restart ---
+
+
+def _observed_only(facts: JobFacts) -> Finding | None:
+    if not facts.is_down or facts.order is not None or not facts.holds.startswith(OBSERVED):
+        return None
+    return Finding(
+        Lifecycle.FAILED, "observe", "Outrider does not restart it (mode observe)", facts.advice
+    )
+
+
+def _restart_under_way(facts: JobFacts) -> Finding | None:
+    wanted = facts.wanted
+    if not _is_under_way(facts) or (wanted and wanted.has_lost_spare and not wanted.refusal):
+        return None
+    if facts.is_saving:
+        why = "A restart is under way, and waits for the snapshot"
+        return Finding(Lifecycle.SAVING, RESTARTING, why, until=facts.effect_due_t)
+    return Finding(
+        Lifecycle.RECOVERING, RESTARTING, "A restart is under way", until=facts.effect_due_t
+    )
+
+
+def _cannot_be_started(facts: JobFacts) -> Finding | None:
+    if not facts.is_down or facts.scheduler_state != "gone" or facts.scheduled is None:
+        return None
+    if not facts.scheduled.reason:  # it may be the job of a scheduler that is not read
+        return None
+    why = f"Its scheduler has ended it for good ({facts.scheduled.reason})"
+    return Finding(Lifecycle.FAILED, "job_failed", why, facts.advice)
+
+
+def _storage_hangs(facts: JobFacts) -> Finding | None:
+    if not facts.storage or not (facts.is_down or facts.wanted):
+        return None
+    why = f"It keeps its nodes and waits for storage that hangs ({facts.storage})"
+    advice = "repair the storage, and the job continues by itself"
+    return Finding(Lifecycle.WAITING, STORAGE_HANGS, why, advice, _wait_limit(facts))
+
+
+def _needs_an_order(facts: JobFacts) -> Finding | None:
+    """Order a restart that nothing refuses, unless the same order has failed in the same world."""
+    wanted = facts.wanted
+    if wanted is None or (wanted.refusal is not None and facts.restart is not None):
+        return None
+    if (order := facts.order) is not None:
+        # An order that was accepted and has had no effect needs a person, and no second order.
+        differs = wanted.has_lost_spare if order.outcome == "done" else wanted.differs
+        if not (differs or facts.offer_has_changed):
+            return None
+    return Finding(Lifecycle.RECOVERING, RESTARTING, "A restart is under way", step=Step.RESTART)
+
+
+def _restart_refused(facts: JobFacts) -> Finding | None:
+    restart = facts.restart
+    if restart is None or (refused := restart.refused) is None or not facts.is_down:
+        return None
+    kind = refusal_kind(refused)
+    advice = facts.advice
+    if facts.wanted and not facts.holds and refused.startswith((NEEDS_APPROVAL, "maintenance")):
+        advice = restart_advice(facts.job, restart.incident, refused)
+    why = f"Its restart was refused ({refused})"
+    if kind in _FINAL_REFUSALS:
+        return Finding(Lifecycle.FAILED, kind, why, advice)
+    return Finding(Lifecycle.WAITING, kind, why, advice, facts.approval_t or _wait_limit(facts))
+
+
+def _no_node_is_free(facts: JobFacts) -> Finding | None:
+    order = facts.order
+    if order is None or order.error_code not in ("no_spare", "pending"):
+        return None
+    lacking = facts.wanted.lacking if facts.wanted else ()
+    advice = "free a node for it, and it starts by itself"
+    if lacking:
+        release = outrider_command("release", lacking[0])
+        advice = f"repair {lacking[0]} and run `{release}`, or free another node for it"
+    if order.error_code == "pending":
+        why = f"It waits in its scheduler's queue ({order.error})"
+        return Finding(Lifecycle.QUEUED, "queued", why, advice, _queue_limit(facts))
+    why = f"It keeps its other nodes, and waits for a free one ({order.error})"
+    return Finding(Lifecycle.WAITING, "no_node", why, advice, _wait_limit(facts))
+
+
+def _order_has_failed(facts: JobFacts) -> Finding | None:
+    order = facts.order
+    if order is None or not facts.is_down:
+        return None
+    advice = facts.advice
+    if order.outcome in ("failed", "timed_out"):
+        error = order.error or order.outcome.replace("_", " ")
+        why = f"Its restart was ordered and failed ({error})"
+        return Finding(Lifecycle.FAILED, "failed", why, advice)
+    fate = "accepted" if order.outcome == "done" else "ordered"
+    why = f"Its restart was {fate}, and no new attempt has started"
+    advice = f"look for it in the scheduler's queue, or {advice}"
+    return Finding(Lifecycle.FAILED, "no_effect", why, advice)
+
+
+# --- no fault is known ---
+
+
+def _waits_in_scheduler(facts: JobFacts) -> Finding | None:
+    job = facts.scheduled
+    if job is None or job.state not in ("pending", "partial"):
+        return None
+    reason = f" ({job.reason})" if job.reason else ""
+    advice = "free a node for it, and it starts by itself"
+    if job.state == "pending":
+        why = f"It waits in its scheduler's queue{reason}"
+        return Finding(Lifecycle.QUEUED, "queued", why, advice, _queue_limit(facts))
+    why = f"It keeps its other nodes, and waits for a free one{reason}"
+    return Finding(Lifecycle.WAITING, "no_node", why, advice, _wait_limit(facts))
+
+
+def _ends(facts: JobFacts) -> Finding | None:
+    stop = facts.stop
+    if stop is None or stop.kind != "finished":
+        return None
+    if not stop.ranks_left:
+        return Finding(Lifecycle.FINISHED, "finished", "All of its ranks have ended well")
+    why = "Its training is over, but not all of its ranks have exited"
+    advice = "end it in its scheduler, unless its program still works"
+    return Finding(Lifecycle.FINISHING, "finishing", why, advice, facts.since + facts.phase_seconds)
+
+
+def _is_down(facts: JobFacts) -> Finding | None:
+    if not facts.is_down:
+        return None
+    if facts.stop is not None and facts.stop.kind == "hang":
+        limit_t = facts.since + facts.phase_seconds
+        if facts.now < limit_t + TEARDOWN_SECONDS:
+            why = "Outrider waits for the limit of its phase before a restart: it may only be slow"
+            return Finding(Lifecycle.STALLED, "waiting", why, facts.advice, limit_t)
+    elif not facts.fault and facts.now < facts.since + CAUSE_SECONDS:
+        why = "Its witnesses are confirming the cause"
+        return Finding(Lifecycle.RECOVERING, RESTARTING, why, until=facts.since + CAUSE_SECONDS)
+    why = f"No restart is ordered for {facts.fault}" if facts.fault else ""
+    return Finding(
+        Lifecycle.FAILED, "not_ordered", why or "No open incident asks for a restart", facts.advice
+    )
+
+
+def _was_stopped(facts: JobFacts) -> Finding | None:
+    if facts.stop is None or facts.stop.kind not in ("stopped", "cancelled"):
+        return None
+    if facts.stop.kind == "stopped" and facts.keeps_launchers:
+        why = "Its ranks were stopped, and its scheduler still runs it"
+        return Finding(Lifecycle.WAITING, "stopped", why, until=facts.since + PARTIAL_SECONDS)
+    return Finding(Lifecycle.FINISHED, "stopped", "Its scheduler or a person has stopped it")
+
+
+def _is_quiet(facts: JobFacts) -> Finding | None:
+    """Note a pause within the limit of its phase, so that the scheduler is asked about it."""
+    if facts.stop is None or facts.is_starting:
+        return None
+    return Finding(Lifecycle.TRAINING, "quiet", "It has made no step for a while")
+
+
+def _starts(facts: JobFacts) -> Finding | None:
+    limit_t = facts.since + facts.phase_seconds
+    if not facts.is_starting or facts.now >= limit_t:
+        return None
+    return Finding(Lifecycle.STARTING, "starting", "It has not finished a step yet", until=limit_t)
+
+
+RULES: Final[tuple[Callable[[JobFacts], Finding | None], ...]] = (
+    _cancelled,
+    _suspended,
+    _observed_only,
+    _restart_under_way,
+    _cannot_be_started,
+    _storage_hangs,
+    _needs_an_order,
+    _restart_refused,
+    _no_node_is_free,
+    _order_has_failed,
+    _waits_in_scheduler,
+    _ends,
+    _is_down,
+    _was_stopped,
+    _is_quiet,
+    _starts,
+)
+
+
+def derive(facts: JobFacts) -> tuple[JobCondition, Step]:
+    """Return the state of a job and its next step. A state that outlasts its limit is `failed`."""
+    found = next(filter(None, (rule(facts) for rule in RULES)), Finding(Lifecycle.TRAINING))
+    is_overdue = found.until is not None and facts.now > found.until + TEARDOWN_SECONDS
+    condition = JobCondition(
+        state=Lifecycle.FAILED if is_overdue else found.state,
+        launch=facts.launch,
+        attempt=facts.attempt,
+        reason_code=found.reason_code,
+        why=found.why,
+        advice=found.advice,
+        since=facts.since,
+        until=None if is_overdue else found.until,
+    )
+    return condition, found.step
+
+
+def _is_under_way(facts: JobFacts) -> bool:
+    order = facts.order
+    return order is not None and order.outcome in (None, "done") and facts.now < facts.effect_due_t
+
+
+def _wait_limit(facts: JobFacts) -> float:
+    return facts.since + facts.policy.wait_seconds
+
+
+def _queue_limit(facts: JobFacts) -> float | None:
+    return facts.since + facts.policy.queue_seconds if facts.policy.queue_seconds else None

@@ -1,0 +1,77 @@
+"""What the schedulers say of nodes, and of the jobs that do not train.
+
+The deliverer reads each scheduler and keeps its newest answer in the ledger. An answer is a whole
+state, not a change, so one that is lost or repeated does no harm.
+"""
+
+from collections.abc import Iterable
+from typing import Literal
+
+import msgspec
+
+from detectors.core.state import JobState
+
+#: `partial`: some of its pods run, and hold their GPUs while the others wait. `cancelled`: by a
+#: person, a time limit or a deletion. `gone`: the scheduler has forgotten it, or cannot start it
+#: again.
+SchedulerState = Literal[
+    "running", "pending", "partial", "held", "suspended", "cancelled", "completed", "failed", "gone"
+]
+
+
+class ScheduledJob(msgspec.Struct, frozen=True, kw_only=True):
+    """A job in its scheduler.
+
+    Attributes:
+        reason: why it waits, in the scheduler's words.
+        launch, attempt: the submission and attempt that the scheduler was asked about.
+    """
+
+    state: SchedulerState
+    reason: str = ""
+    launch: str = ""
+    attempt: int = 0
+
+
+class SchedulerView(msgspec.Struct, frozen=True, kw_only=True):
+    """The answer of one scheduler.
+
+    Attributes:
+        drained: node that someone other than Outrider has drained -> the reason.
+        returned: node that Outrider has taken out, and that is in service -> when that was read,
+            seconds on the ledger's clock.
+        idle: some nodes that are in service and have no work, as far as the scheduler says.
+    """
+
+    drained: dict[str, str] = {}
+    returned: dict[str, float] = {}
+    idle: tuple[str, ...] = ()
+    jobs: dict[str, ScheduledJob] = {}
+
+
+class SchedulerViews:
+    """The answers of all schedulers together; an event for the council."""
+
+    def __init__(self, views: Iterable[SchedulerView] = ()) -> None:
+        self.drained: dict[str, str] = {}
+        self.returned: dict[str, float] = {}
+        self.idle: set[str] = set()
+        self._jobs: dict[str, ScheduledJob] = {}
+        for view in views:
+            self.drained |= view.drained
+            self.returned |= view.returned
+            self.idle.update(view.idle)
+            for name, job in view.jobs.items():
+                if job.state != "gone" or name not in self._jobs:  # it may be another scheduler's
+                    self._jobs[name] = job
+
+    def job(self, state: JobState) -> ScheduledJob | None:
+        """Return what its scheduler says of a job's present attempt; None: nothing."""
+        job = self._jobs.get(state.name)
+        is_same = job is not None and (job.launch, job.attempt) == (state.launch, state.attempt)
+        return job if is_same else None
+
+    def offer(self, state: JobState) -> set[str]:
+        """Return what decides whether a scheduler can place a job: idle nodes, and its queue."""
+        job = self.job(state)
+        return self.idle | ({"(pending)"} if job is not None and job.state == "pending" else set())
