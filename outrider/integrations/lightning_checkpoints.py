@@ -23,7 +23,7 @@ from lightning.pytorch.callbacks import (
 )
 
 from outrider.sdk.log import warn_once
-from outrider.sdk.restore.restoring import highest
+from outrider.sdk.restore.collectives import highest
 from outrider.sdk.state.captured_state import CapturedState
 from outrider.sdk.state.frozen import thaw
 from outrider.sdk.state.plain_values import FRAMEWORK_PREFIX

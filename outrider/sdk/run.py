@@ -20,7 +20,7 @@ from outrider.protocol.area import SharedFile
 from outrider.sdk.devices.device import CopyDevice, CpuDevice, Mark, device_of
 from outrider.sdk.interrupts import DeferredInterrupt
 from outrider.sdk.log import NO_SNAPSHOTS, info, warn_once
-from outrider.sdk.restore.restoring import highest
+from outrider.sdk.restore.collectives import highest
 from outrider.sdk.restore.resume_check import LossCheck, probe_output
 from outrider.sdk.restore.resuming import Resumer
 from outrider.sdk.save.archiver import Archiver

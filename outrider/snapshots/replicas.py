@@ -16,6 +16,7 @@ there who writes periodic snapshots, and who must copy its state at every step b
 has it.
 """
 
+import contextlib
 import json
 import math
 from collections.abc import Mapping
@@ -117,12 +118,13 @@ def record(job_folder: Path, slot: int, state: StateRecord, info: RankInfo = NO_
 
 
 def remove_records(job_folder: Path, slot: int) -> None:
-    """Remove the records of this slot; slot 0 also removes what it found by comparing.
+    """Set this slot's records aside; slot 0 also removes what it found by comparing.
 
     Raises:
         OSError: the file exists and cannot be removed.
     """
-    _path(job_folder, slot).unlink(missing_ok=True)
+    with contextlib.suppress(FileNotFoundError):
+        _path(job_folder, slot).replace(_last_path(job_folder, slot))
     if slot == 0:
         remove_holders(job_folder)
 
@@ -139,8 +141,18 @@ def records(job_folder: Path, slot: int) -> Records:
 
 def read_rank(job_folder: Path, slot: int) -> RankRecords:
     """Return a rank's file; no records if it is not readable."""
+    return _read(_path(job_folder, slot))
+
+
+def read_last_attempt(job_folder: Path, slot: int) -> RankRecords:
+    """Return what a slot has recorded in the last attempt that could, before this one records."""
+    found = read_rank(job_folder, slot)  # this attempt may not have set it aside yet
+    return found if found.held else _read(_last_path(job_folder, slot))
+
+
+def _read(path: Path) -> RankRecords:
     try:
-        table = json.loads(_path(job_folder, slot).read_text(encoding="utf-8"))
+        table = json.loads(path.read_text(encoding="utf-8"))
         return RankRecords(
             {int(step): str(fingerprint) for step, fingerprint in table["held"].items()},
             RankInfo(
@@ -314,3 +326,7 @@ def _json(table: object) -> bytes:
 
 def _path(job_folder: Path, slot: int) -> Path:
     return job_folder / FOLDER / f"slot-{slot:05d}.json"
+
+
+def _last_path(job_folder: Path, slot: int) -> Path:
+    return _path(job_folder, slot).with_suffix(".last")

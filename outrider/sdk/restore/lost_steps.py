@@ -1,7 +1,7 @@
 """Say at a start which steps are lost, and why."""
 
 from outrider.sdk.log import info, warn_once
-from outrider.sdk.restore.restoring import extremes
+from outrider.sdk.restore.collectives import extremes
 from outrider.sdk.save.recorder import RECORD_SECONDS
 from outrider.sdk.settings import RankIdentity
 from outrider.sdk.state.rank_states import RankStates

@@ -5,8 +5,8 @@ from fractions import Fraction
 from typing import Any
 
 from outrider.sdk.log import info
+from outrider.sdk.restore.collectives import extremes
 from outrider.sdk.restore.resharding import OldShards
-from outrider.sdk.restore.restoring import extremes
 from outrider.sdk.settings import RankIdentity
 from outrider.sdk.state import loader_positions
 from outrider.sdk.state.frozen import tensor_bytes, thaw

@@ -1,7 +1,8 @@
 """Put together what a rank resumes with: a shard, which may be a replica's, and its own state."""
 
 from outrider.sdk.log import warn_once
-from outrider.sdk.restore.restoring import SavedState, extremes, has_process_group, on_all_ranks
+from outrider.sdk.restore.collectives import extremes, has_process_group, on_all_ranks
+from outrider.sdk.restore.restoring import SavedState
 from outrider.sdk.settings import RankIdentity
 from outrider.sdk.state.frozen import tensor_bytes, thaw
 from outrider.sdk.state.loop_state import End, Moment, Resume, read_moments
@@ -40,7 +41,7 @@ def find_own_state(
         raise RestoreError(f"step {saved.step}: the state of its loop: {error}") from None
     is_gone = bool(in_shard and not own and end["random"])
     if in_shard and not own:
-        alike = saved.snapshot.shard(identity.slot).get("same_random", []) if saved.snapshot else []
+        alike = saved.same_random(identity.slot)
         if is_gone:
             end["random"] = generators.substitute(end["random"], alike, saved.step + 1)
         end["ahead"] = [end["random"]] * len(end.get("ahead", ()))

@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 from outrider.sdk.log import info, warn_once
-from outrider.sdk.restore.restoring import has_process_group, highest
+from outrider.sdk.restore.collectives import has_process_group, highest
 from outrider.sdk.settings import RankIdentity
 from outrider.snapshots.errors import SnapshotError
 from outrider.snapshots.going_back import (

@@ -2,20 +2,23 @@
 
 1. Copies in memory, if every rank has one of a step that is newer than all snapshots: the ranks
    were lost together, or the storage failed. A rank asks its own node first, then its partners.
-2. The newest sound snapshot. A shard is read from disk only if neither node has the same bytes.
-3. The newest sound snapshot of the archive, if the shared folder has none.
+2. Such copies of a replica, for the ranks that have none (`from_replicas`).
+3. The newest sound snapshot. A shard is read from disk only if neither node has the same bytes.
+4. The newest sound snapshot of the archive, if the shared folder has none.
 """
 
 import contextlib
 import sys
 import tempfile
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
-from typing import Final, Literal, NamedTuple
+from typing import Final, Literal, NamedTuple, cast
 
 from outrider.protocol.area import CopyArea, SharedFile
 from outrider.protocol.copy_wire import fetch_copy
 from outrider.sdk.log import warn_once
+from outrider.sdk.restore.collectives import extremes, has_process_group, highest, on_all_ranks
+from outrider.sdk.restore.from_replicas import share_newest, state_classes
 from outrider.sdk.restore.resharding import old_slots, with_slot
 from outrider.sdk.save.snapshotter import NotifySnapshot
 from outrider.sdk.settings import RankIdentity
@@ -25,6 +28,7 @@ from outrider.snapshots.fence import check_fence
 from outrider.snapshots.holders import LAST_HOLDERS, Holders, read_holders, remove_holders
 from outrider.snapshots.layout import job_folder
 from outrider.snapshots.manifest import RankFacts
+from outrider.snapshots.replicas import RankInfo, read_last_attempt
 from outrider.snapshots.restore import SnapshotSet, check_fit, usable_sets, why_unfit
 from outrider.snapshots.rollback import Rollback, read_rollback
 from outrider.snapshots.shard import read_facts
@@ -37,7 +41,7 @@ from outrider.snapshots.soundness import (
     why_unsound,
 )
 
-Source = Literal["memory", "partner", "disk", "archive"]
+Source = Literal["memory", "partner", "replica", "disk", "archive"]
 #: Instead of a step, from a rank that a snapshot does not fit.
 _REFUSED: Final = -2
 
@@ -48,6 +52,7 @@ class SavedState(NamedTuple):
     Attributes:
         snapshot: that the shard belongs to; None: the step was in memory only.
         is_resharded: the snapshot is of another number of ranks, and `shard` one of theirs.
+        infos: of this slot and of the replica that has sent `shard`; None: none has.
     """
 
     step: int
@@ -55,6 +60,21 @@ class SavedState(NamedTuple):
     shard: Path | memoryview
     snapshot: SnapshotSet | None = None
     is_resharded: bool = False
+    infos: tuple[RankInfo, RankInfo] | None = None
+
+    def own_seeds(self, slot: int) -> Mapping[str, int] | None:
+        """Return a slot's seeds, where the shard may be a replica's; None: the shard has them."""
+        if self.infos is not None:
+            return self.infos[0].seeds
+        seeds = self.snapshot.manifest.get("seeds") if self.snapshot else None
+        return seeds[slot] if seeds else None
+
+    def same_random(self, slot: int) -> list[str]:
+        """Return the kinds of generators that drew the same numbers on the shard's rank."""
+        if self.infos is not None:
+            own, replica = self.infos
+            return sorted(kind for kind, _ in own.drawn.items() & replica.drawn.items())
+        return self.snapshot.shard(slot).get("same_random", []) if self.snapshot else []
 
     def differs(self, slot: int) -> bool:
         """Return whether a slot may have held another state than slot 0."""
@@ -123,6 +143,7 @@ class StateFinder(contextlib.ExitStack):
         sets = self._sets = self._list()
         newest = sets[0].step if sets else -1
         found = self._agree(lambda last: self._in_memory(range(newest + 1, last + 1)), limit)
+        found = found or self._from_replicas(range(newest + 1, limit + 1))
         if found is not None:
             return found
         if self._identity.slot == 0:  # later attempts must not return to those copies
@@ -223,24 +244,54 @@ class StateFinder(contextlib.ExitStack):
 
     def _in_memory(self, steps: range) -> SavedState | None:
         """Return the newest sound copy that the last attempt made after one of these steps."""
-        assert self._facts is not None
         is_alone = self._identity.world == 1  # then no other rank's copy has to match
-        for copy in self._copies_of(steps) if self._last.copied or is_alone else ():
-            assert isinstance(copy.shard, memoryview)
-            try:
-                facts = read_facts(copy.shard)
-                in_series = is_alone or facts.get("series") == self._last.series
-                if not in_series or why_unfit(facts, self._facts):
-                    continue
-                if (facts["step"], facts["rank"]) != (copy.step, self._identity.rank):
-                    continue
-                why = why_not_finite(facts, copy.shard, moments=True)
-            except (RestoreError, ValueError, KeyError):
-                why = "it is not a shard"
-            if why is None:
-                return copy
+        series = None if is_alone else self._last.series
+        copies = self._copies_of(steps) if self._last.copied or is_alone else ()
+        return next((copy for copy in copies if self._is_usable(copy, series)), None)
+
+    def _is_usable(self, copy: SavedState, series: str | None) -> bool:
+        """Return whether a copy is this rank's, fits and is sound. `series` None: of any."""
+        assert self._facts is not None and isinstance(copy.shard, memoryview)
+        try:
+            facts = read_facts(copy.shard)
+            if series not in (None, facts.get("series", "")) or why_unfit(facts, self._facts):
+                return False
+            if (facts["step"], facts["rank"]) != (copy.step, self._identity.rank):
+                return False
+            why = why_not_finite(facts, copy.shard, moments=True)
+        except (RestoreError, ValueError, KeyError):
+            why = "it is not a shard"
+        if why is not None:
             warn_once(why, f"copy of step {copy.step} skipped: {why}")
-        return None
+        return why is None
+
+    def _from_replicas(self, steps: range) -> SavedState | None:
+        """Return the newest of these steps that a replica of every rank has in memory."""
+        identity = self._identity
+        if not has_process_group(identity.world):
+            return None
+        is_saved = self._facts is not None
+        usable = [
+            copy
+            for copy in self._copies
+            if is_saved and copy.step in steps and self._is_usable(copy, None)
+        ]
+        attempts = [read_facts(copy.shard)["attempt"] for copy in usable]
+        # Copies of different attempts may belong to different lines of steps.
+        attempt, is_unsaved = highest([max(attempts, default=0), not is_saved], identity.world)
+        if not attempt or is_unsaved:
+            return None
+        own = {copy.step: copy for copy, of in zip(usable, attempts, strict=True) if of == attempt}
+        recorded = read_last_attempt(self._folder, identity.slot)
+        classes = state_classes(identity, recorded.held)
+        shards = {step: cast(memoryview, copy.shard) for step, copy in own.items()}
+        if classes is None or (shared := share_newest(identity, classes, shards)) is None:
+            return None
+        step, shard = shared
+        if step in own:
+            return own[step]
+        replica = read_last_attempt(self._folder, read_facts(shard)["slot"])
+        return SavedState(step, "replica", shard, infos=(recorded.info, replica.info))
 
     def _first_sound(self, candidates: Iterable[SnapshotSet], source: Source) -> SavedState | None:
         assert self._facts is not None
@@ -412,36 +463,3 @@ def newest_sound_step(identity: RankIdentity, previous: SharedFile = "") -> int 
         own = max((found for found in archived if found <= limit), default=-1)
         step, _ = extremes(own, identity.world)
     return step if step >= 0 else None
-
-
-def has_process_group(world: int) -> bool:
-    """Return whether this rank can ask the others."""
-    import torch.distributed as dist
-
-    return bool(world > 1 and dist.is_available() and dist.is_initialized())
-
-
-def on_all_ranks(condition: bool, world: int) -> bool:
-    """Return whether a condition holds on every rank. Collective, if there is a process group."""
-    return bool(extremes(condition, world)[0])
-
-
-def extremes(value: int, world: int) -> tuple[int, int]:
-    """Return the lowest and the highest of all ranks' values."""
-    negated, largest = highest([-value, value], world)
-    return -negated, largest
-
-
-def highest(values: Sequence[int], world: int) -> list[int]:
-    """Return the highest of all ranks' values at each place."""
-    import torch
-    import torch.distributed as dist
-
-    if not has_process_group(world):
-        return list(values)
-    # Pairs such as `cpu:gloo,cuda:nccl`, also where the script has named no backend.
-    kinds = [one.partition(":")[0] for one in dist.get_backend_config().split(",")]
-    device = "cpu" if "cpu" in kinds else kinds[0]
-    negated = torch.tensor([-one for one in values], dtype=torch.int64, device=device)
-    dist.all_reduce(negated, op=dist.ReduceOp.MIN)
-    return [-int(one) for one in negated]

@@ -8,17 +8,12 @@ from pathlib import Path
 
 from outrider.protocol.area import SharedFile
 from outrider.sdk.log import info, warn_once
+from outrider.sdk.restore.collectives import extremes, on_all_ranks
 from outrider.sdk.restore.lost_steps import report_start
 from outrider.sdk.restore.other_world import resume_on_other_world
 from outrider.sdk.restore.own_state import find_own_state
 from outrider.sdk.restore.replays import ReplayOrder, Replays
-from outrider.sdk.restore.restoring import (
-    SavedState,
-    StateFinder,
-    agreed_rollback,
-    extremes,
-    on_all_ranks,
-)
+from outrider.sdk.restore.restoring import SavedState, StateFinder, agreed_rollback
 from outrider.sdk.restore.resume_check import (
     LossCheck,
     probe_output,
@@ -364,9 +359,8 @@ class Resumer:
                 is_framework=self._loop.framework,
             )
         else:
-            # The shard may be that of a replica, which has other seeds.
-            seeds = saved.snapshot.manifest.get("seeds") if saved.snapshot else None
-            generators.seeds = dict(seeds[identity.slot] if seeds else facts.get("seeds", {}))
+            seeds = saved.own_seeds(identity.slot)
+            generators.seeds = dict(facts.get("seeds", {}) if seeds is None else seeds)
             resume, own = find_own_state(identity, saved, contents, self._states, generators)
         end = resume.end
         small = end.get("small", {})

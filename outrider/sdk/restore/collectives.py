@@ -1,0 +1,43 @@
+"""Let the ranks of a job agree on numbers while they restore."""
+
+from collections.abc import Sequence
+
+
+def has_process_group(world: int) -> bool:
+    """Return whether this rank can ask the others."""
+    import torch.distributed as dist
+
+    return bool(world > 1 and dist.is_available() and dist.is_initialized())
+
+
+def on_all_ranks(condition: bool, world: int) -> bool:
+    """Return whether a condition holds on every rank. Collective, if there is a process group."""
+    return bool(extremes(condition, world)[0])
+
+
+def extremes(value: int, world: int) -> tuple[int, int]:
+    """Return the lowest and the highest of all ranks' values."""
+    negated, largest = highest([-value, value], world)
+    return -negated, largest
+
+
+def highest(values: Sequence[int], world: int) -> list[int]:
+    """Return the highest of all ranks' values at each place."""
+    import torch
+    import torch.distributed as dist
+
+    if not has_process_group(world):
+        return list(values)
+    device = collective_device()
+    negated = torch.tensor([-one for one in values], dtype=torch.int64, device=device)
+    dist.all_reduce(negated, op=dist.ReduceOp.MIN)
+    return [-int(one) for one in negated]
+
+
+def collective_device() -> str:
+    """Return the kind of device on which the process group takes tensors; the CPU if it can."""
+    import torch.distributed as dist
+
+    # Pairs such as `cpu:gloo,cuda:nccl`, also where the script has named no backend.
+    kinds = [one.partition(":")[0] for one in dist.get_backend_config().split(",")]
+    return "cpu" if "cpu" in kinds else kinds[0]
