@@ -1,40 +1,33 @@
 """The cluster of a chaos run: emulated agents, jobs and a scheduler, which know what is broken.
 
-Agents keep a signal until a witness has acknowledged it, and never repeat it afterwards. The
-scheduler follows the rules for receivers of webhooks, and does nothing by itself.
+The scheduler follows the rules for receivers of webhooks, and does nothing by itself.
 """
 
 import asyncio
-import itertools
 import random
 import time
 from collections import Counter
 from dataclasses import dataclass
 from typing import Final, assert_never
 
-from msgspec.structs import replace
-
 from alerts.webhook_schema import Data, read_message
+from drills.chaos.agents import EmulatedAgents
 from drills.chaos.plan import (
     JOBS,
     NODES,
     SPARES,
-    WITNESSES,
     FailureKind,
     FaultKind,
     Obstacle,
     PlannedFault,
 )
 from drills.chaos.site import ChaosSite
-from outrider.protocol.wire import signal_id
 from outrider.signals import Signal
 
 RESTART: Final = "job.restart.requested"
 QUARANTINE: Final = "node.quarantine.requested"
 SNAPSHOT: Final = "job.snapshot.requested"
 STEP_SECONDS: Final = 3.0
-#: First and longest wait of an agent after a failure, seconds.
-RETRY_SECONDS: Final = (0.1, 2.0)
 
 
 @dataclass(slots=True)
@@ -69,7 +62,7 @@ class ChaosCluster:
 
     Attributes:
         broken: attempts, as (job, attempt), that cannot continue.
-        faulty: nodes with a lost GPU or without power; `dead`: the latter.
+        faulty: nodes with a lost GPU or without power.
         failures: (kind, witness or "") -> how many such failures last now.
         obstacle: what the scheduler does with restarts, if it does not carry them out.
         timeline: what happened, for people.
@@ -79,20 +72,16 @@ class ChaosCluster:
         self.jobs = {name: ChaosJob(name, [*nodes]) for name, nodes in JOBS.items()}
         self.broken: set[tuple[str, int]] = set()
         self.faulty: set[str] = set()
-        self.dead: set[str] = set()
         self.quarantined: set[str] = set()
         self.received: dict[str, ReceivedWebhook] = {}
         self.failures: Counter[tuple[FailureKind, str]] = Counter()
         self.obstacle: Obstacle | None = None
         self.timeline: list[str] = []
-        self._site = site
         self._tasks = tasks
         self._chance = random.Random(f"cluster {seed}")  # noqa: S311
         self._began = time.monotonic()
-        self._muted: set[str] = set()
+        self._agents = EmulatedAgents(site, NODES, tasks, self._reaches)
         self._fences: dict[str, int] = {}
-        self._numbers = itertools.count(1)
-        self._spools: dict[tuple[str, str], list[Signal]] = {}
 
     def note(self, text: str) -> None:
         """Add a line to the timeline."""
@@ -108,46 +97,24 @@ class ChaosCluster:
         """Start the jobs, and send heartbeats until cancelled."""
         for job in self.jobs.values():
             self._tasks.create_task(self._train(job))
-        for seq in itertools.count(1):
-            heard = [node for node in NODES if node not in self.dead and node not in self._muted]
-            for witness in filter(self._reaches, WITNESSES):
-                for node in heard:
-                    self._site.send_heartbeat(witness, node, seq)
-            await asyncio.sleep(1.0)
+        await self._agents.send_heartbeats()
 
     def _reaches(self, witness: str) -> bool:
         return not self.failures[FailureKind.CUT_FROM_NODES, witness]
 
-    def _report(self, node: str, signal: Signal) -> None:
-        name = signal_id(node, "boot", 1, next(self._numbers))
-        signal = replace(signal, t=time.monotonic(), node=node, id=name)
-        for witness in WITNESSES:
-            spool = self._spools.setdefault((node, witness), [])
-            if not spool:
-                self._tasks.create_task(self._send(node, witness, spool))
-            spool.append(signal)
-
     def _report_of(self, job: ChaosJob, rank: int, kind: str, value: int, **data: object) -> None:
         data["attempt"] = job.attempt
         signal = Signal(t=0.0, kind=kind, job=job.name, rank=rank, value=value, data=data)
-        self._report(job.nodes[rank], signal)
-
-    async def _send(self, node: str, witness: str, spool: list[Signal]) -> None:
-        delay = RETRY_SECONDS[0]
-        while spool and node not in self.dead:
-            batch = [*spool]
-            if self._reaches(witness) and await self._site.send_signals(witness, node, batch):
-                del spool[: len(batch)]
-            else:
-                await asyncio.sleep(delay)
-                delay = min(2 * delay, RETRY_SECONDS[1])
+        self._agents.report(job.nodes[rank], signal)
 
     async def _train(self, job: ChaosJob) -> None:
         """Run one attempt."""
         attempt = job.attempt
         data = {"slots": [[node, 0] for node in job.nodes], "attempt": attempt}
         for rank, node in enumerate(job.nodes):
-            self._report(node, Signal(t=0.0, kind="job", job=job.name, value=attempt, data=data))
+            self._agents.report(
+                node, Signal(t=0.0, kind="job", job=job.name, value=attempt, data=data)
+            )
             if node in self.faulty:
                 self._end_rank(job, rank, 1)
         seconds = 0.5
@@ -171,19 +138,19 @@ class ChaosCluster:
             case FaultKind.RANK_KILLED:
                 self._end_rank(job, fault.rank, -9)
             case FaultKind.GPU_LOST:
-                self._report(node, xid)
+                self._agents.report(node, xid)
                 self._break_node(node)
             case FaultKind.LATE_XID:
                 self._break_node(node)
                 await asyncio.sleep(2.0)
-                self._report(node, xid)
+                self._agents.report(node, xid)
             case FaultKind.NODE_LOST:
-                self.dead.add(node)
+                self._agents.dead.add(node)
                 self._break_node(node)
             case FaultKind.JITTER:
-                self._muted.add(node)
+                self._agents.muted.add(node)
                 await asyncio.sleep(6.0)
-                self._muted.discard(node)
+                self._agents.muted.discard(node)
             case _:
                 assert_never(fault.kind)
 
@@ -194,7 +161,9 @@ class ChaosCluster:
         self.broken.add((job.name, job.attempt))
         if hangs:
             self.faulty.add(node)
-            self._report(node, Signal(t=0.0, kind="xid", gpu=0, value=95 if needs_approval else 79))
+            self._agents.report(
+                node, Signal(t=0.0, kind="xid", gpu=0, value=95 if needs_approval else 79)
+            )
         else:
             for rank in range(len(job.nodes)):
                 reason = "oom" if needs_approval else None

@@ -14,14 +14,15 @@ import sqlite3
 import time
 import traceback
 from collections import Counter
-from collections.abc import AsyncIterator, Callable, Iterator
-from typing import Final, NoReturn, TypeVar
+from collections.abc import AsyncIterator, Callable, Iterator, Sequence
+from typing import Final, NoReturn, Protocol, TypeVar
 
+import msgspec
 import structlog
 from structlog.typing import EventDict
 
 from alerts.deliverer import Deliverer
-from alerts.sender import Attempt, classify_answer
+from alerts.sender import Attempt, Sender, classify_answer
 from detectors.ledger.protocol import (
     Ledger,
     LedgerError,
@@ -46,7 +47,7 @@ from outrider.config.ledger import LedgerSection
 from outrider.config.site import Config
 from outrider.config.targets import Target
 from outrider.config.witness import WitnessSection
-from outrider.protocol.wire import Heartbeat
+from outrider.protocol.wire import FORMAT, Heartbeat, Order
 from outrider.signals import Signal, encode_batch
 
 __all__ = [
@@ -62,6 +63,13 @@ __all__ = [
 T = TypeVar("T")
 #: Longest way of a request or an answer, seconds.
 TRANSIT_SECONDS: Final = 0.01
+ORDER_WAIT_SECONDS: Final = 60.0
+
+
+class Service(Protocol):
+    """Work of a deliverer's process besides its deliveries."""
+
+    async def run(self) -> None: ...
 
 
 def play_virtual(plan: ChaosPlan, config: Config) -> ChaosResult:
@@ -69,12 +77,14 @@ def play_virtual(plan: ChaosPlan, config: Config) -> ChaosResult:
     shutil.rmtree(config.get(WitnessSection).state_dir, ignore_errors=True)
     loop = VirtualLoop()
     site = VirtualSite(config, loop, plan.seed)
-    with _collecting_errors(site.errors):
+    with collecting_errors(site.errors):
         return loop.run(play(plan, site))
 
 
 @contextlib.contextmanager
-def _collecting_errors(errors: list[str]) -> Iterator[None]:
+def collecting_errors(errors: list[str]) -> Iterator[None]:
+    """Add the errors that services log to `errors`, and print nothing."""
+
     def collect(_logger: object, _level: str, event: EventDict) -> NoReturn:
         errors.append(f"{event['event']}: {event.get('exception', '')}")
         raise structlog.DropEvent
@@ -97,6 +107,8 @@ class VirtualSite:
     Attributes:
         databases: the ledger, behind those that it has replaced.
         failures: (kind, service or "") -> how many such failures last now.
+        receiver_types: the webhooks that the receiver gets; empty: all.
+        scheduler_target: returns a further target of a deliverer, and what runs beside it.
     """
 
     def __init__(self, config: Config, loop: VirtualLoop, seed: int) -> None:
@@ -105,6 +117,8 @@ class VirtualSite:
         self.chance = random.Random(f"site {seed}")  # noqa: S311
         self.databases = [sqlite3.connect(":memory:", isolation_level=None)]
         self.failures: Counter[tuple[FailureKind, str]] = Counter()
+        self.receiver_types: tuple[str, ...] = ()
+        self.scheduler_target: Callable[[Ledger], tuple[Sender, Sequence[Service]]] | None = None
         self._loop = loop
         self._backup = b""
         self._processes: dict[str, VirtualProcess] = {}
@@ -142,17 +156,26 @@ class VirtualSite:
                 witness = _VirtualWitness(self.config, name, ledger)
                 await witness.run(lambda: self._witnesses.update({name: witness}))
             else:
-                await ledger.open()
-                sender = _VirtualSender(self, receiver)
-                holder = f"{name}-{time.monotonic_ns():x}"
-                settings = self.config.get(AlertsConfig)
-                await Deliverer(ledger, settings, [sender], holder, self.chance).run()
+                await self._deliver(name, ledger, receiver)
         except* (LedgerError, LedgerReplacedError):
             pass
         except* Exception:
             self.errors.append(f"{name}: {traceback.format_exc()}")
         finally:
             self._witnesses.pop(name, None)
+
+    async def _deliver(self, name: str, ledger: Ledger, receiver: WebhookHandler) -> None:
+        await ledger.open()
+        senders: list[Sender] = [_VirtualSender(self, receiver)]
+        holder = f"{name}-{time.monotonic_ns():x}"
+        settings = self.config.get(AlertsConfig)
+        async with asyncio.TaskGroup() as tasks:
+            if self.scheduler_target is not None:
+                sender, services = self.scheduler_target(ledger)
+                senders.append(sender)
+                for service in services:
+                    tasks.create_task(service.run())
+            await Deliverer(ledger, settings, senders, holder, self.chance).run()
 
     async def transit(self) -> None:
         """Wait as long as a message is on its way."""
@@ -176,7 +199,7 @@ class VirtualSite:
             if not self._processes[witness].stopped:
                 service.drain_heartbeats()
 
-    async def send_signals(self, witness: str, node: str, signals: list[Signal]) -> bool:
+    async def send_signals(self, witness: str, node: str | None, signals: list[Signal]) -> bool:
         await self.transit()
         service = self._witnesses.get(witness)
         if service is None or self._processes[witness].killed:
@@ -184,6 +207,18 @@ class VirtualSite:
         request = self._processes[witness].spawn(service.post(node, signals, time.monotonic()))
         await asyncio.wait([request])
         return not request.cancelled() and request.result()
+
+    async def poll_orders(self, witness: str, node: str, after: int) -> list[Order] | None:
+        """Wait for a node's orders, as its agent does; None: the witness does not answer."""
+        service = self._witnesses.get(witness)
+        if service is None or self._processes[witness].killed:
+            return None
+        poll = service.order_board.poll(node, after, ORDER_WAIT_SECONDS, FORMAT)
+        request = self._processes[witness].spawn(poll)
+        await asyncio.wait([request])
+        if request.cancelled() or isinstance(request.exception(), LedgerError):
+            return None
+        return msgspec.json.decode(request.result(), type=list[Order])
 
     @contextlib.asynccontextmanager
     async def failing(self, failure: PlannedFailure) -> AsyncIterator[None]:
@@ -283,7 +318,7 @@ class _VirtualWitness(Witness):
         self._on_heartbeats([Heartbeat(1, node, "boot", 1, seq, 0.0, 0.0) for node, seq in waiting])
         return len(waiting)
 
-    async def post(self, node: str, signals: list[Signal], sent: float) -> bool:
+    async def post(self, node: str | None, signals: list[Signal], sent: float) -> bool:
         """Do what `POST /v1/signals` does after its checks of token and rate."""
         now = self.clock.monotonic()
         for signal in self.intake.decode(encode_batch(signals), now, sent, "boot", node)[0]:
@@ -298,7 +333,7 @@ class _VirtualSender:
     def __init__(self, site: VirtualSite, receiver: WebhookHandler) -> None:
         target = Target(name="scheduler", url="http://127.0.0.1/", secret_files=("unused",))
         self.name = target.name
-        self.types = target.types
+        self.types = site.receiver_types
         self.attempts_max = target.attempts_max
         self._site = site
         self._receiver = receiver

@@ -119,6 +119,11 @@ PICTURE_FORMATS = (".png", ".svg", ".pdf")
 @click.option("--plot", type=click.Path(path_type=Path), help="Write a picture (.png, .svg, .pdf).")
 @click.option("--chaos", is_flag=True, help="Let Outrider's own parts fail, and check invariants.")
 @click.option(
+    "--weeks",
+    is_flag=True,
+    help="With --chaos: weeks of faults and routine on models of Slurm and Kubernetes.",
+)
+@click.option(
     "--runs",
     type=click.IntRange(1),
     default=100,
@@ -147,6 +152,7 @@ def simulate(
     plot: Path | None,
     as_json: bool,
     chaos: bool,
+    weeks: bool,
     runs: int,
     real: str | None,
     parallel: int,
@@ -165,8 +171,13 @@ def simulate(
     _check_chaos_options(chaos)
     if chaos:
         from drills.chaos.series import run_series
+        from drills.chaos.weeks.series import run_weeks
 
         seeds = range(options["seed"], options["seed"] + runs)
+        if weeks and real:
+            raise InputError("--weeks are played in virtual time, so --real has no effect")
+        if weeks:
+            return run_weeks(seeds, as_json=as_json)
         return run_series(seeds, real, parallel, as_json=as_json)
     if list_mixes:
         click.echo("\n".join(mix_names()))
@@ -193,7 +204,7 @@ def _check_chaos_options(chaos: bool) -> None:
     for option in context.command.params:
         name = str(option.name)
         is_given = context.get_parameter_source(name) is click.core.ParameterSource.COMMANDLINE
-        of_chaos = name in ("chaos", "runs", "real", "parallel")
+        of_chaos = name in ("chaos", "weeks", "runs", "real", "parallel")
         if is_given and of_chaos != chaos and name not in ("seed", "as_json"):
             raise InputError(
                 f"{option.opts[0]} {'has no effect with' if chaos else 'needs'} --chaos"

@@ -18,6 +18,7 @@ from typing import Any
 
 import msgspec
 import pytest
+from support.idle_program import machines, sleeping_job
 
 from alerts.registry import make_senders
 from alerts.schedulers.base import SchedulerError
@@ -29,6 +30,7 @@ from detectors.ledger import make_ledger
 from detectors.ledger.protocol import OutboxRow
 from detectors.witness.api.client import Client
 from detectors.witness.service import Witness
+from drills.chaos.weeks.kubernetes_model import KubernetesModel
 from drills.harness.ports import free_port
 from drills.harness.settings import free_members, make_secrets, watch_settings
 from outrider.config.alerts import AlertsConfig
@@ -412,6 +414,72 @@ async def test_a_job_that_finds_no_node_is_reported_in_the_schedulers_words(
     with pytest.raises(SchedulerError, match=r"Unschedulable: 0/\d+ nodes are available") as caught:
         await job.lose_a_node(start_seconds=8)
     assert (caught.value.code, caught.value.again) == ("pending", False)
+
+
+class ModelledJob:
+    """What the next test needs of a `RunningJob`, on the model of generated weeks."""
+
+    name = "job"
+
+    def __init__(self) -> None:
+        self.model = KubernetesModel(machines("job-0", "job-1", "job-2"), lambda line: None)
+        self.api = self.model.api()
+
+    async def submit(self, nodes: int, pods: int, **spec: Any) -> None:
+        self.model.submit(sleeping_job(self.name))
+
+    async def kubelets(self) -> None:
+        while True:
+            self.model.advance(time.monotonic())
+            await asyncio.sleep(0.05)
+
+    pods = RunningJob.pods
+    nodes = RunningJob.nodes
+
+
+@pytest.mark.parametrize("is_model", [False, True], ids=["real", "model"])
+async def test_the_model_of_generated_weeks_goes_through_the_same_states(
+    job: Any, is_model: bool
+) -> None:
+    if is_model:
+        job = ModelledJob()
+        kubelets = asyncio.create_task(job.kubelets())
+    target = KubernetesTarget(name="k", url="http://unused", start_seconds=240)
+    scheduler = KubernetesScheduler(target, job.api)
+    path = f"/apis/batch/v1/namespaces/default/jobs/{job.name}"
+    await job.submit(3, 2, podFailurePolicy={"rules": [IGNORE]})
+    launch = (await job.api.get(path))["metadata"]["uid"]
+
+    async def becomes(state: str, pods: int) -> list[str]:
+        while (await scheduler.job(job.name, launch)).state != state or len(
+            nodes := await job.nodes()
+        ) != pods:
+            await asyncio.sleep(0.1)
+        return nodes
+
+    async def cordon(node: str, is_on: bool) -> None:
+        await job.api.patch(f"/api/v1/nodes/{node}", {"spec": {"unschedulable": is_on}})
+
+    first, second = await becomes("running", 2)
+    (third,) = {f"{job.name}-{number}" for number in range(3)} - {first, second}
+    move = Replace(slot=1, from_=second, to=None)
+    order = Data(fence=5, job=job.name, attempt=1, launch=launch, slots=(first, None))
+    assert (
+        await scheduler.restart(msgspec.structs.replace(order, replace=(move,)))
+    ).status == "done"
+    assert set(await becomes("running", 2)) == {first, third}
+    assert (await scheduler.node(second)).ours
+    assert (await scheduler.restart(msgspec.structs.replace(order, fence=4))).status == "old_fence"
+
+    await job.api.patch(path, {"spec": {"suspend": True}})
+    await becomes("suspended", 0)
+    await cordon(third, True)
+    await job.api.patch(path, {"spec": {"suspend": False}})
+    assert await becomes("partial", 1) == [first]
+    await scheduler.release(Data(fence=6, node=second))
+    assert set(await becomes("running", 2)) == {first, second}
+    if is_model:
+        kubelets.cancel()
 
 
 async def test_a_kind_of_job_that_is_not_supported_is_refused_by_name(job: RunningJob) -> None:

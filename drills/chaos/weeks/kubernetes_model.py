@@ -1,0 +1,343 @@
+"""A model of Kubernetes behind its API: nodes, Indexed Jobs and their pods.
+
+A Job has the pod failure policy of `deploy/kubernetes/jobset.yaml`. The tests of a real API server
+compare the model with a real control plane.
+"""
+
+import asyncio
+import copy
+import itertools
+import time
+import uuid
+from collections.abc import AsyncIterator
+from typing import Any, Final
+
+from alerts.schedulers.base import Scheduler, SchedulerError
+from alerts.schedulers.kube_api import Conflict, KubeApi, Missing
+from alerts.schedulers.kube_objects import map_name
+from alerts.schedulers.kubernetes import KubernetesScheduler
+from drills.chaos.invariants import Violation
+from drills.chaos.weeks.machines import Machine, Process, TaskEnvironment
+from drills.chaos.weeks.scheduler_model import (
+    KILL_SECONDS,
+    NODE_TIMEOUT_SECONDS,
+    PEOPLE_WIN,
+    Note,
+    Submission,
+)
+from drills.chaos.weeks.story import JOB_NODES
+from outrider.config.targets import KubernetesTarget
+from outrider.protocol.wire import JsonObject
+
+NODES: Final = "/api/v1/nodes"
+PODS: Final = "/api/v1/namespaces/default/pods"
+MAPS: Final = "/api/v1/namespaces/default/configmaps"
+JOBS: Final = "/apis/batch/v1/namespaces/default/jobs"
+TARGET: Final = KubernetesTarget(name="kubernetes", url="http://127.0.0.1", token_file="")
+#: Exit statuses of a pod that its Job replaces; any other fails the Job.
+REPLACED_CODES: Final = frozenset({75, 137, 143})
+#: A Job waits this long before it replaces a pod that has failed, seconds.
+BACKOFF_SECONDS: Final = 10.0
+ANSWER_SECONDS: Final = 0.02
+_INDEX: Final = "batch.kubernetes.io/job-completion-index"
+_DISCOVERY: Final[dict[str, JsonObject]] = {
+    "/apis/batch": {"preferredVersion": {"groupVersion": "batch/v1"}},
+    "/apis/batch/v1": {"resources": [{"kind": "Job", "name": "jobs"}]},
+}
+
+
+class KubernetesModel:
+    """Implements `SchedulerModel`. `objects`: path of a collection -> name -> object."""
+
+    def __init__(self, machines: dict[str, Machine], note: Note) -> None:
+        self.is_down = False
+        self.violations: list[Violation] = []
+        self.objects: dict[str, dict[str, JsonObject]] = {NODES: {}, PODS: {}, MAPS: {}, JOBS: {}}
+        self._machines = machines
+        self._note = note
+        self._numbers = itertools.count(1)
+        self._submissions: dict[str, Submission] = {}
+        self._processes: dict[str, Process] = {}
+        self._seen_t = dict.fromkeys(machines, time.monotonic())
+        self._kill_t: dict[str, float] = {}
+        self._backoff_t: dict[str, float] = {}
+        self._occupied: set[str] = set()
+        #: Nodes and jobs that a person has cordoned or suspended.
+        self._by_people: set[str] = set()
+        for name in machines:
+            self.create(NODES, {"metadata": {"name": name}, "spec": {}, "status": {}})
+
+    def adapter(self) -> Scheduler:
+        return KubernetesScheduler(TARGET, self.api())
+
+    def api(self) -> KubeApi:
+        """Return a client of this model."""
+        return _ModelApi(self)
+
+    # --- the API server ---
+
+    def create(self, folder: str, body: JsonObject) -> None:
+        """Store a new object. Raises Conflict."""
+        metadata = body["metadata"]
+        if metadata["name"] in self.objects[folder]:
+            raise Conflict(folder)
+        metadata |= {
+            "namespace": "default",
+            "uid": str(uuid.UUID(int=next(self._numbers))),
+            "resourceVersion": "1",
+            "creationTimestamp": _timestamp(),
+        }
+        self.objects[folder][metadata["name"]] = body
+
+    def patch(self, body: JsonObject, patch: JsonObject) -> None:
+        """Apply a merge patch of Outrider's. Raises Conflict."""
+        metadata = body["metadata"]
+        name = metadata["name"]
+        for key in ("resourceVersion", "uid"):
+            if patch.get("metadata", {}).get(key, metadata[key]) != metadata[key]:
+                raise Conflict(name)
+        _change(body, patch)
+        spec = body.get("spec", {})
+        if name in self._by_people and not (spec.get("unschedulable") or spec.get("suspend")):
+            self.violations.append(Violation(PEOPLE_WIN, f"{name} was uncordoned or resumed"))
+        if "spec" in patch:
+            self._note(f"kubernetes: {name} gets {patch['spec']}")
+
+    def delete_pod(self, pod: JsonObject, *, at_once: bool = False) -> None:
+        """Begin to end a pod."""
+        name = pod["metadata"]["name"]
+        if "deletionTimestamp" not in pod["metadata"]:
+            pod["metadata"]["deletionTimestamp"] = _timestamp()
+            self._kill_t[name] = time.monotonic() + KILL_SECONDS
+            if name in self._processes:
+                self._processes[name].terminate()
+        if at_once:
+            del self.objects[PODS][name]
+
+    # --- controllers, scheduler and kubelets ---
+
+    def advance(self, now: float) -> None:
+        for name, node in self.objects[NODES].items():
+            if self._machines[name].has_power:
+                self._seen_t[name] = now
+            status = "True" if now < self._seen_t[name] + NODE_TIMEOUT_SECONDS else "Unknown"
+            node["status"]["conditions"] = [{"type": "Ready", "status": status}]
+        for name, process in list(self._processes.items()):
+            if now >= self._kill_t.get(name, now + 1):
+                process.kill()
+        for pod in list(self.objects[PODS].values()):
+            self._run_pod(pod, now)
+        for job in self.objects[JOBS].values():
+            self._run_job(job, now)
+
+    def _run_pod(self, pod: JsonObject, now: float) -> None:
+        name = pod["metadata"]["name"]
+        process = self._processes.get(name)
+        is_deleted = "deletionTimestamp" in pod["metadata"]
+        if process is None and not is_deleted:
+            self._schedule(pod)
+            return
+        is_rebooted = process is not None and process.is_lost and process.machine.has_power
+        if process is not None and process.code is None and not is_rebooted:
+            return
+        if is_deleted:
+            del self.objects[PODS][name]
+        elif process is not None and pod["status"]["phase"] == "Running":
+            code = 137 if process.code is None else process.code
+            pod["status"]["phase"] = "Failed" if code else "Succeeded"
+            job = pod["metadata"]["labels"][TARGET.job_label]
+            self._backoff_t[job] = now + BACKOFF_SECONDS
+            if code and code not in REPLACED_CODES:
+                self._note(f"kubernetes: {job} has failed")
+                failed = {"type": "Failed", "status": "True", "reason": "PodFailurePolicy"}
+                _change(self.objects[JOBS][job], {"status": {"conditions": [failed]}})
+
+    def _schedule(self, pod: JsonObject) -> None:
+        if not (idle := self._idle()):
+            reason = {"type": "PodScheduled", "status": "False", "reason": "Unschedulable"}
+            pod["status"]["conditions"] = [reason]
+            return
+        metadata = pod["metadata"]
+        job = metadata["labels"][TARGET.job_label]
+        launch = metadata["ownerReferences"][0]["uid"]
+        data = self.objects[MAPS].get(map_name(job), {}).get("data", {})
+        environment = TaskEnvironment(
+            launch=launch,
+            start=int(data.get("OUTRIDER_ATTEMPT", 1)),
+            index=int(metadata["labels"][_INDEX]),
+            allocation=launch,
+        )
+        pod["spec"]["nodeName"] = idle[0]
+        pod["status"] = {"phase": "Running"}
+        self._note(f"kubernetes: pod {metadata['name']} starts on {idle[0]}")
+        program = self._submissions[job].program
+        self._processes[metadata["name"]] = program(self._machines[idle[0]], environment)
+
+    def _run_job(self, job: JsonObject, now: float) -> None:
+        name = job["metadata"]["name"]
+        pods = self._live_pods(name)
+        if job["spec"].get("suspend") or job["status"].get("conditions"):
+            for pod in pods:
+                self.delete_pod(pod)
+            return
+        taken = {pod["metadata"]["labels"][_INDEX] for pod in pods}
+        for index in map(str, range(JOB_NODES)):
+            if index in taken or now < self._backoff_t.get(name, 0.0):
+                continue
+            owner = {"apiVersion": "batch/v1", "kind": "Job", "name": name, "controller": True}
+            metadata = {
+                "name": f"{name}-{index}-{next(self._numbers)}",
+                "labels": {TARGET.job_label: name, _INDEX: index},
+                "ownerReferences": [owner | {"uid": job["metadata"]["uid"]}],
+            }
+            self.create(PODS, {"metadata": metadata, "spec": {}, "status": {"phase": "Pending"}})
+
+    def _live_pods(self, job: str = "") -> list[JsonObject]:
+        return [
+            pod
+            for pod in self.objects[PODS].values()
+            if pod["status"]["phase"] in ("Pending", "Running")
+            and job in ("", pod["metadata"]["labels"][TARGET.job_label])
+        ]
+
+    def _in_service(self) -> list[str]:
+        return [
+            name
+            for name, node in self.objects[NODES].items()
+            if not node["spec"].get("unschedulable")
+            and not node["spec"].get("taints")
+            and self._machines[name].has_power
+        ]
+
+    def _idle(self) -> list[str]:
+        busy = self._occupied | {pod["spec"].get("nodeName") for pod in self._live_pods()}
+        return [name for name in self._in_service() if name not in busy]
+
+    # --- people ---
+
+    def submit(self, submission: Submission) -> None:
+        self.cancel(submission.name)
+        self._submissions[submission.name] = submission
+        self.create(JOBS, {"metadata": {"name": submission.name}, "spec": {}, "status": {}})
+
+    def cancel(self, job: str) -> None:
+        self.objects[JOBS].pop(job, None)
+        self.objects[MAPS].pop(map_name(job), None)
+        self._by_people.discard(job)
+        for pod in list(self.objects[PODS].values()):
+            if pod["metadata"]["labels"][TARGET.job_label] == job:
+                self.delete_pod(pod)
+
+    def suspend(self, job: str, *, is_on: bool) -> None:
+        if job in self.objects[JOBS]:
+            self._set(self.objects[JOBS][job], "suspend", is_on=is_on)
+
+    def preempt(self, job: str) -> None:
+        for pod in self._live_pods(job)[-1:]:
+            self.delete_pod(pod)
+
+    def drain(self, node: str, *, is_on: bool) -> None:
+        self._set(self.objects[NODES][node], "unschedulable", is_on=is_on)
+        for pod in self._live_pods() if is_on else ():
+            if pod["spec"].get("nodeName") == node:
+                self.delete_pod(pod)
+
+    def _set(self, body: JsonObject, key: str, *, is_on: bool) -> None:
+        """Set a flag as kubectl does: one that is set already is no decision that can be seen."""
+        name = body["metadata"]["name"]
+        if is_on and not body["spec"].get(key):
+            self._by_people.add(name)
+            _change(body, {"spec": {key: True}})
+        elif not is_on and name in self._by_people:
+            self._by_people.discard(name)
+            _change(body, {"spec": {key: None}})
+
+    def occupy_idle_nodes(self, *, is_on: bool) -> None:
+        self._occupied = self._occupied.union(self._idle()) if is_on else set()
+
+    def reboot(self, node: str) -> None:
+        pass
+
+    def has_ended(self, job: str) -> bool:
+        found = self.objects[JOBS].get(job)
+        return found is None or bool(found["status"].get("conditions"))
+
+    def nodes_for(self, job: str) -> list[str]:
+        own = {pod["spec"].get("nodeName") for pod in self._live_pods(job)}
+        return [name for name in self._in_service() if name in own or name in self._idle()]
+
+
+class _ModelApi(KubeApi):
+    """The product's client, with the model in place of the network."""
+
+    def __init__(self, model: KubernetesModel) -> None:
+        super().__init__(TARGET)
+        self._model = model
+
+    async def open(self) -> None:
+        pass
+
+    async def watch(
+        self, path: str, version: str, seconds: float, **query: str
+    ) -> AsyncIterator[tuple[str, JsonObject]]:
+        """End soon, as a server may: the client lists again."""
+        await asyncio.sleep(0.5)
+        yield "BOOKMARK", {}
+
+    async def _request(
+        self,
+        method: str,
+        path: str,
+        *,
+        body: JsonObject | None = None,
+        kind: str = "application/json",
+        query: dict[str, str] | None = None,
+    ) -> JsonObject:
+        await asyncio.sleep(ANSWER_SECONDS)
+        model = self._model
+        if model.is_down:
+            raise SchedulerError("the API server cannot be reached", "unreachable", again=True)
+        if path in _DISCOVERY:
+            return _DISCOVERY[path]
+        body = copy.deepcopy(body or {})
+        if path in model.objects and method == "POST":
+            model.create(path, body)
+            return {}
+        if path in model.objects:
+            selector = (query or {}).get("labelSelector", "")
+            items = [item for item in model.objects[path].values() if _matches(item, selector)]
+            return {"metadata": {"resourceVersion": "1"}, "items": copy.deepcopy(items)}
+        folder, _, name = path.removesuffix("/status").removesuffix("/eviction").rpartition("/")
+        if (found := model.objects.get(folder, {}).get(name)) is None:
+            raise Missing(path)
+        if method == "PATCH":
+            model.patch(found, body)
+        elif method in ("POST", "DELETE"):
+            model.delete_pod(found, at_once=method == "DELETE")
+        return copy.deepcopy(found)
+
+
+def _matches(item: JsonObject, selector: str) -> bool:
+    key, _, value = selector.partition("=")
+    return not selector or item["metadata"].get("labels", {}).get(key) == value
+
+
+def _change(body: JsonObject, patch: JsonObject) -> None:
+    version = int(body["metadata"]["resourceVersion"])
+    _merge(body, patch)
+    body["metadata"]["resourceVersion"] = str(version + 1)
+
+
+def _merge(target: dict[str, Any], patch: dict[str, Any]) -> None:
+    """Apply a JSON merge patch (RFC 7386)."""
+    for key, value in patch.items():
+        if value is None:
+            target.pop(key, None)
+        elif isinstance(value, dict):
+            _merge(target.setdefault(key, {}), value)
+        else:
+            target[key] = value
+
+
+def _timestamp() -> str:
+    return time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime(time.time()))

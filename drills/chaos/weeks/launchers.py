@@ -1,0 +1,337 @@
+"""Models of the launchers of `outrider run`, around the product's own coordinator."""
+
+import itertools
+import time
+from collections import deque
+from typing import Final
+
+from msgspec.structs import replace
+
+from drills.chaos.weeks.machines import Machine, Process, TaskEnvironment
+from drills.chaos.weeks.story import JOB_NODES
+from drills.chaos.weeks.training import AttemptKey, Rank, Training
+from outrider.launcher.checkpoint_use import Evidence
+from outrider.launcher.coordinator import SILENT_SECONDS, Coordinator, JobPlan, Phase
+from outrider.launcher.messages import (
+    Checkpoints,
+    Ended,
+    Finish,
+    FromLauncher,
+    Join,
+    Layout,
+    Leaving,
+    Ping,
+    RankExit,
+    RestartOrder,
+    Start,
+    Stop,
+    ToLauncher,
+)
+from outrider.protocol.wire import Order
+from outrider.rank_environment import first_attempt_in
+from outrider.signals import Signal
+
+_USES_SDK: Final = Checkpoints(evidence=Evidence.SNAPSHOTS)
+
+
+class Launchers:
+    """All launchers of one training. `fence`: the number in its folder of snapshots."""
+
+    def __init__(self, training: Training) -> None:
+        self.training = training
+        self.fence = 0
+        self.ports = itertools.count(1)
+        self._groups: dict[str, LauncherGroup] = {}
+
+    def start(self, machine: Machine, environment: TaskEnvironment) -> "Launcher":
+        """Start a launcher; a `Program`."""
+        group = self._groups.setdefault(environment.allocation, LauncherGroup(self))
+        return Launcher(group, machine, environment)
+
+    def advance(self, seconds: float) -> None:
+        """Let `seconds` pass."""
+        for name, group in list(self._groups.items()):
+            group.advance(seconds)
+            if not group.members:
+                del self._groups[name]
+
+
+class LauncherGroup:
+    """Launchers that can reach each other, and their coordinator."""
+
+    def __init__(self, job: Launchers) -> None:
+        self.job = job
+        self.members: list[Launcher] = []
+        self.inbox: deque[tuple[Launcher, FromLauncher | None]] = deque()  # None: it has closed
+        self._host: Launcher | None = None
+        self._coordinator: Coordinator | None = None
+        self._now = 0.0  # does not count suspensions, as the launchers' own clock
+        self._host_seen_t = 0.0
+
+    def advance(self, seconds: float) -> None:
+        """Let `seconds` pass, and deliver all messages."""
+        self.members = [member for member in self.members if member.is_alive]
+        if any(member.is_frozen for member in self.members):
+            return
+        self._now += seconds
+        for member in self.members:
+            member.advance()
+        if self._host is not None and self._host.is_alive:
+            self._host_seen_t = self._now
+            self._coordinate()
+        else:
+            self.inbox.clear()
+            self._elect()
+
+    def _elect(self) -> None:
+        """Let the first node's launcher coordinate, or a deputy take over."""
+        is_silent = self._host is not None and self._host.code is None
+        if is_silent and self._now < self._host_seen_t + SILENT_SECONDS:
+            return
+        staying = [member for member in self.members if member.is_alive and not member.is_over]
+        if deputy := next((member for member in staying if member.layout.members), None):
+            self._host = deputy
+            self._coordinator = Coordinator.take_over(
+                deputy.plan, deputy.node, deputy.layout, self._now, after_silence=is_silent
+            )
+        elif first := next((member for member in staying if not member.environment.index), None):
+            self._host = first
+            self._coordinator = Coordinator(first.plan, first.node, self._now)
+        else:
+            return
+        for member in staying:
+            member.introduce()
+
+    def _coordinate(self) -> None:
+        coordinator = self._coordinator
+        assert coordinator is not None
+        self._deliver(coordinator.advance(self._now))
+        while self.inbox:
+            sender, message = self.inbox.popleft()
+            if message is None:
+                self._deliver(coordinator.disconnected(sender.node, self._now))
+            else:
+                self._deliver(coordinator.observe(sender.node, message, self._now))
+        if coordinator.phase is Phase.PREPARING:
+            layout = coordinator.layout
+            self.job.fence = max(layout.fence, layout.order_fence, self.job.fence + 1)
+            self._deliver(coordinator.begin(self.job.fence, self._now))
+        for line in coordinator.log:
+            self.job.training.note(f"{self.job.training.name}: launcher: {line}")
+        coordinator.log.clear()
+
+    def _deliver(self, messages: list[tuple[str, ToLauncher]]) -> None:
+        for node, message in messages:
+            for member in self.members:
+                if member.node == node and member.is_alive:
+                    member.handle(message)
+
+
+class Launcher(Process):
+    """The launcher of one node. `is_over`: it only waits for its rank to end."""
+
+    def __init__(self, group: LauncherGroup, machine: Machine, environment: TaskEnvironment):
+        super().__init__(machine)
+        self.node = machine.name
+        self.environment = environment
+        self.plan = JobPlan(
+            job=group.job.training.name,
+            nodes_min=JOB_NODES,
+            nodes_max=JOB_NODES,
+            launch=environment.launch,
+            first_attempt=first_attempt_in(environment.start),
+        )
+        self.layout = Layout()
+        self._group = group
+        self._port = next(group.job.ports)
+        self._start: Start | None = None
+        self._rank: Rank | None = None
+        self._order: RestartOrder | None = None
+        self._hold = (0, 0.0)  # attempt, and until when
+        self._is_new = True
+        self._is_taken_out = False
+        self._is_quarantined = machine.stop_order is not None
+        self._is_stopping = False
+        self._kill_t: float | None = None
+        self._exit_code: int | None = None  # once its rank has ended
+        group.members.append(self)
+        self.introduce()
+
+    @property
+    def is_over(self) -> bool:
+        """Whether it only waits for its rank to end."""
+        return self._exit_code is not None
+
+    def introduce(self) -> None:
+        """Join the job, and repeat what happened in the running attempt."""
+        self._send(
+            Join(
+                job=self.plan.job,
+                node=self.node,
+                address=self.node,
+                port=self._port,
+                ranks=1,
+                master_port=1,
+                node_rank=self.environment.index,
+                attempt=self._start.attempt if self._start else 0,
+                site_acts=True,
+                is_new=self._is_new,
+                takes_parts=True,
+                is_quarantined=self._is_quarantined,
+            )
+        )
+        if self._rank is not None and self._rank.code is not None and not self._is_stopping:
+            self._send(_exit_message(self._rank))
+        if self._order is not None:
+            self._send(self._order)
+
+    def advance(self) -> None:
+        """End its rank or itself when that is due, and send a sign of life."""
+        now = time.monotonic()
+        rank = self._rank
+        is_running = rank is not None and rank.is_alive
+        if rank is not None and is_running and self._kill_t is not None and now >= self._kill_t:
+            rank.kill()
+        if self._exit_code is not None and not is_running:
+            self._exit(self._exit_code)
+            return
+        is_writing = rank is not None and is_running and rank.is_writing
+        self._send(
+            Ping(
+                writing=is_writing and not self._group.job.training.storage.hangs,
+                checkpoints=_USES_SDK,
+                taken_out=self._is_taken_out,
+                held=rank is not None and self._hold[0] == rank.key.attempt and now < self._hold[1],
+            )
+        )
+
+    def handle(self, message: ToLauncher) -> None:
+        """Handle a message of the coordinator."""
+        match message:
+            case Layout():
+                self.layout = message
+                self._is_new &= not message.attempt
+                start = self._start
+                is_running = start and start.attempt == message.attempt and not self._is_stopping
+                if start and is_running and start.spares != message.spares:
+                    self._describe(replace(start, spares=message.spares))
+            case Start() if not self.is_over:
+                self._describe(message)
+                self._is_stopping = False
+                self._kill_t = None
+                key = AttemptKey(message.launch, message.attempt, message.fence, "")
+                index = message.first_rank(message.slots.index(self.node))
+                training = self._group.job.training
+                self._rank = Rank(training, self.machine, key, index, self._on_exit)
+            case Stop() if self._start is None or self._start.attempt > message.attempt:
+                self._send(Ended(attempt=message.attempt, master_port=1))
+            case Stop():
+                self._is_stopping = True
+                self._end_rank(message.grace_seconds)
+                self._check_ended()
+            case Finish() if not self.is_over:
+                self._is_stopping = True
+                self._exit_code = message.code
+                self._end_rank(self.plan.grace_seconds)
+            case _:
+                pass
+
+    def obey(self, order: Order) -> None:
+        if not self.is_alive or order.job not in (None, self.plan.job):
+            return
+        match order.order:
+            case "restart" if self._start is not None or self._rank is not None:
+                self._hold = (0, 0.0)
+                self._order = RestartOrder(
+                    attempt=order.attempt or 0,
+                    fence=order.fence,
+                    without=order.without,
+                    reason=order.reason or "",
+                    placement=order.placement,
+                )
+                if self.is_frozen:
+                    self._order = self._order.with_time_to_save()
+                self._send(self._order)
+            case "hold":
+                self._hold = (order.attempt or 0, time.monotonic() + (order.deadline_s or 0.0))
+            case "stop" if order.job is None:
+                self._is_taken_out = True
+            case "release":
+                self._is_taken_out = self._is_quarantined = False
+                if self.node in self.layout.without:
+                    self._is_new = True
+                    self.introduce()
+            case _:
+                pass
+
+    def terminate(self) -> None:
+        if self.is_alive and not self.is_over:
+            self._exit_code = 143
+            self._end_rank(self.plan.grace_seconds)
+            self._send(Leaving(reason="SIGTERM"))
+
+    def kill(self) -> None:
+        if self.is_alive:
+            self._is_stopping = True
+            self._end_rank(0.0)
+            self._exit(137)
+
+    def freeze(self, *, is_frozen: bool) -> None:
+        super().freeze(is_frozen=is_frozen)
+        if self._rank is not None:
+            self._rank.freeze(is_frozen=is_frozen)
+
+    def _describe(self, start: Start) -> None:
+        self._start = start
+        data = {
+            "launch": start.launch,
+            "attempt": start.attempt,
+            "fence": start.fence,
+            "spares": list(start.spares),
+            "launcher": True,
+            "batch_host": self.environment.batch_host,
+            "slots": [[node, 0] for node in start.slots],
+        }
+        signal = Signal(t=0.0, kind="job", job=self.plan.job, value=start.attempt, data=data)
+        self.machine.report(replace(signal, source="launcher"))
+
+    def _end_rank(self, grace_seconds: float) -> None:
+        if self._rank is None:
+            return
+        if not grace_seconds:
+            self._rank.kill()
+        elif self._kill_t is None:
+            self._kill_t = time.monotonic() + grace_seconds
+            self._rank.terminate()
+
+    def _on_exit(self, rank: Rank) -> None:
+        is_ended = self._is_stopping or self.is_over
+        why = {"reason": "cancelled"} if is_ended else {"error": rank.error} if rank.error else {}
+        rank.report("process_exit", rank.code, seen_by="launcher", **why)
+        if self._is_stopping:
+            self._check_ended()
+        elif not self.is_over:
+            self._send(_exit_message(rank))
+
+    def _check_ended(self) -> None:
+        if self._start is not None and not (self._rank and self._rank.is_alive):
+            self._send(Ended(attempt=self._start.attempt, master_port=1, checkpoints=_USES_SDK))
+            self._start = None
+
+    def _exit(self, code: int) -> None:
+        self.code = code
+        self._group.inbox.append((self, None))
+
+    def _send(self, message: FromLauncher) -> None:
+        self._group.inbox.append((self, message))
+
+
+def _exit_message(rank: Rank) -> RankExit:
+    return RankExit(
+        attempt=rank.key.attempt,
+        local_rank=0,
+        code=rank.code or 0,
+        trained=rank.has_trained,
+        error=rank.error,
+        checkpoints=_USES_SDK,
+    )

@@ -1,0 +1,141 @@
+"""Models of nodes, of their agents, and of the processes that a scheduler starts on them."""
+
+import time
+from collections.abc import Callable
+from dataclasses import dataclass
+from enum import Enum, auto
+
+from drills.chaos.agents import EmulatedAgents
+from outrider.protocol.wire import Order
+from outrider.signals import Signal
+
+
+class Flaw(Enum):
+    """What is wrong with a node until it is repaired."""
+
+    GPU_LOST = auto()
+    NO_POWER = auto()
+    CRASHES_RANKS = auto()
+    FAILS_STARTS = auto()
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class TaskEnvironment:
+    """What a scheduler tells the process that it starts.
+
+    Attributes:
+        start: the scheduler's count of the job's starts, from 1.
+        index: its rank, or its launcher's place among the nodes.
+        allocation: names the processes that can find each other.
+    """
+
+    launch: str
+    start: int
+    index: int
+    allocation: str
+    fence: int = 0
+    batch_host: str = ""
+
+
+class Process:
+    """A rank or a launcher. `code`: its exit status; None: it has not ended."""
+
+    def __init__(self, machine: "Machine") -> None:
+        self.machine = machine
+        self.code: int | None = None
+        self.is_frozen = False
+        self.is_lost = machine.flaw is Flaw.NO_POWER
+        machine.processes.append(self)
+
+    @property
+    def is_alive(self) -> bool:
+        """Whether it exists. Nobody learns of the end of one that is lost with its node."""
+        return self.code is None and not self.is_lost
+
+    def terminate(self) -> None:
+        """Handle SIGTERM."""
+        raise NotImplementedError
+
+    def kill(self) -> None:
+        """Handle SIGKILL."""
+        raise NotImplementedError
+
+    def freeze(self, *, is_frozen: bool) -> None:
+        """Handle SIGSTOP or SIGCONT."""
+        self.is_frozen = is_frozen
+
+    def obey(self, order: Order) -> None:
+        """Handle an order that the node's agent has received."""
+        raise NotImplementedError
+
+
+#: Starts a job's process on a node.
+Program = Callable[["Machine", TaskEnvironment], Process]
+
+
+class Machine:
+    """A node and its agent.
+
+    Attributes:
+        copies: job -> the step of which the agent holds a copy in memory.
+        stop_order: the order that has taken it out of service; `stopped_t`: when that arrived.
+        was_flawed: it has had a flaw during the week.
+        rank_failures: how many ranks have died on it without being asked to.
+    """
+
+    def __init__(self, name: str, agents: EmulatedAgents) -> None:
+        self.name = name
+        self.flaw: Flaw | None = None
+        self.was_flawed = False
+        self.rank_failures = 0
+        self.processes: list[Process] = []
+        self.copies: dict[str, int] = {}
+        self.stop_order: Order | None = None
+        self.stopped_t = 0.0
+        self._agents = agents
+        self._executed: set[str] = set()
+        self._fences: dict[str, int] = {}
+
+    @property
+    def has_power(self) -> bool:
+        """Whether it runs."""
+        return self.flaw is not Flaw.NO_POWER
+
+    def report(self, signal: Signal) -> None:
+        """Send a signal to the witnesses."""
+        if self.has_power:
+            self._agents.report(self.name, signal)
+
+    def damage(self, flaw: Flaw) -> None:
+        """Give the node a flaw."""
+        if not self.has_power:
+            return
+        if flaw is Flaw.GPU_LOST:
+            self.report(Signal(t=0.0, kind="xid", gpu=0, value=79))
+        self.flaw = flaw
+        self.was_flawed = True
+        if flaw is Flaw.NO_POWER:
+            self._agents.cut_power(self.name)
+            self.copies.clear()
+            for process in self.processes:
+                process.is_lost = True
+
+    def repair(self) -> None:
+        """Remove its flaw."""
+        self.flaw = None
+        self._agents.dead.discard(self.name)
+
+    def execute(self, order: Order) -> None:
+        """Execute an order once, unless its fence is outdated."""
+        highest = self._fences.get(order.job or "", 0)
+        if order.id in self._executed or 0 < order.fence < highest:
+            return
+        self._executed.add(order.id)
+        self._fences[order.job or ""] = max(highest, order.fence)
+        if order.order == "stop" and order.job is None:
+            self.stop_order = order
+            self.stopped_t = time.monotonic()
+        elif order.order == "release":
+            self.stop_order = None
+        for process in list(self.processes):
+            process.obey(order.with_listed_ranks())

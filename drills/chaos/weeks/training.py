@@ -1,0 +1,334 @@
+"""A model of a data-parallel training with the SDK: one rank on each node, each a whole replica."""
+
+import math
+import time
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from typing import Final
+
+from drills.chaos.invariants import Violation
+from drills.chaos.weeks.machines import Flaw, Machine, Process, TaskEnvironment
+from drills.chaos.weeks.story import JOB_NODES
+from outrider.protocol.wire import Order
+from outrider.signals import Signal
+
+NO_STEP_LOST: Final = "no step lost"
+START_SECONDS: Final = 3.0
+STEP_SECONDS: Final = 3.0
+WRITE_SECONDS: Final = 1.0
+#: How long ranks wait for each other at the start, and how long one lives on a crashing node.
+RENDEZVOUS_SECONDS: Final = 60.0
+CRASH_SECONDS: Final = 15.0
+#: How long an order to write the copy of a rank that has ended is expected, seconds.
+ORDER_SECONDS: Final = 600.0
+#: Steps between two periodic snapshots.
+SNAPSHOT_STEPS: Final = 20
+#: Exit status of a rank whose node is taken out, and of one that has saved after SIGTERM.
+STOPPED: Final = 75
+TERMINATED: Final = -15
+
+
+@dataclass(slots=True)
+class Storage:
+    """The shared file system."""
+
+    hangs: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class AttemptKey:
+    """Ranks with the same key form one process group."""
+
+    launch: str
+    attempt: int
+    fence: int
+    allocation: str
+
+
+@dataclass(slots=True)
+class Attempt:
+    """A process group. `step`: its last finished one; None: it has not resumed yet."""
+
+    began_t: float
+    ranks: dict[int, "Rank"] = field(default_factory=dict)
+    step: int | None = None
+    step_t: float = 0.0
+    is_hung: bool = False
+    alive_t: float = math.inf
+
+
+class Training:
+    """One run, over all of its submissions and attempts.
+
+    Attributes:
+        saved: the newest step on storage.
+        step_t: when it last finished a step; `steady_t`: since when its present attempt steps.
+        discarded: the newest step that a healthy rank held when it was killed without a copy.
+    """
+
+    def __init__(
+        self,
+        name: str,
+        machines: dict[str, Machine],
+        storage: Storage,
+        note: Callable[[str], None],
+        *,
+        survivors_exit: bool,
+    ) -> None:
+        self.name = name
+        self.storage = storage
+        self.note = note
+        self.saved = 0
+        self.discarded = 0
+        self.step_t = self.steady_t = float("-inf")
+        self.attempts: dict[AttemptKey, Attempt] = {}
+        self.attempt_count = 0
+        self.violations: list[Violation] = []
+        self.on_start: Callable[[Machine], None] = lambda machine: None
+        self._machines = machines
+        self._survivors_exit = survivors_exit
+
+    def start_plain(self, machine: Machine, environment: TaskEnvironment) -> "Rank":
+        """Start a rank without a launcher; a `Program`."""
+        key = AttemptKey(
+            environment.launch, environment.start, environment.fence, environment.allocation
+        )
+        return Rank(self, machine, key, environment.index)
+
+    def join(self, rank: "Rank") -> Attempt:
+        """Return the process group of a rank that starts."""
+        if rank.key not in self.attempts:
+            self.attempts[rank.key] = Attempt(time.monotonic())
+            self.attempt_count += 1
+        attempt = self.attempts[rank.key]
+        attempt.ranks[rank.index] = rank
+        self.note(f"{self.name}: rank {rank.index} of attempt {rank.key.attempt} on {rank.node}")
+        self.on_start(rank.machine)
+        return attempt
+
+    def live_ranks(self) -> list["Rank"]:
+        """Return its ranks that exist."""
+        groups = self.attempts.values()
+        return [rank for group in groups for rank in group.ranks.values() if rank.is_alive]
+
+    def trained_seconds(self, now: float) -> float:
+        """Return for how long it has made steps without a break; 0: it makes none."""
+        return self.step_t - self.steady_t if now - self.step_t <= STEP_SECONDS + 1 else 0.0
+
+    def advance(self, now: float) -> None:
+        """Let its ranks work."""
+        for key, attempt in list(self.attempts.items()):
+            ranks = list(attempt.ranks.values())
+            for rank in ranks:
+                rank.advance(now)
+            running = [rank for rank in ranks if rank.is_working]
+            if len(running) == JOB_NODES:
+                self._work(attempt, now)
+            elif attempt.step is None:
+                for rank in running if now > attempt.began_t + RENDEZVOUS_SECONDS else ():
+                    rank.exit(1, "DistStoreError: Timed out waiting for clients")
+            elif self._survivors_exit and any(rank.code is not None for rank in ranks):
+                for rank in running:
+                    rank.lose_peer()
+            if any(rank.is_alive or rank.is_writing for rank in ranks):
+                attempt.alive_t = now
+            elif now > attempt.alive_t + ORDER_SECONDS:
+                del self.attempts[key]
+
+    def _work(self, attempt: Attempt, now: float) -> None:
+        ranks = attempt.ranks.values()
+        if attempt.step is None:
+            if (
+                now >= max(rank.began_t for rank in ranks) + START_SECONDS
+                and not self.storage.hangs
+            ):
+                self._resume(attempt, now)
+        elif not attempt.is_hung and now >= attempt.step_t + STEP_SECONDS:
+            if now - self.step_t > STEP_SECONDS + 1:
+                self.steady_t = now
+            attempt.step += 1
+            attempt.step_t = self.step_t = now
+            for rank in ranks:
+                rank.report("step", attempt.step, step_s=STEP_SECONDS)
+            if attempt.step % SNAPSHOT_STEPS == 0 and not self.storage.hangs:
+                self.saved = attempt.step
+                attempt.ranks[0].report("snapshot", self.saved, state="committed", cause="periodic")
+
+    def _resume(self, attempt: Attempt, now: float) -> None:
+        """Resume from storage, or from a copy in the memory of one of the attempt's nodes."""
+        own = (rank.machine.copies.get(self.name, 0) for rank in attempt.ranks.values())
+        step = max(self.saved, *own)
+        copies = (machine.copies.pop(self.name, 0) for machine in self._machines.values())
+        held = max(self.discarded, *copies)
+        self.note(f"{self.name}: resumes after step {step}")
+        if step < held:
+            text = f"{self.name} resumes after step {step}, though a process held step {held}"
+            self.violations.append(Violation(NO_STEP_LOST, text))
+        for rank in attempt.ranks.values():
+            rank.machine.copies[self.name] = step  # until the next one replaces it
+        self.discarded = 0
+        attempt.step = step
+        attempt.step_t = now
+
+
+class Rank(Process):
+    """A rank with the SDK. `on_exit`: its launcher, which then reports the exit."""
+
+    def __init__(
+        self,
+        training: Training,
+        machine: Machine,
+        key: AttemptKey,
+        index: int,
+        on_exit: Callable[["Rank"], None] | None = None,
+    ) -> None:
+        super().__init__(machine)
+        self.key = key
+        self.index = index
+        self.node = machine.name
+        self.began_t = time.monotonic()
+        self.error = ""
+        self._training = training
+        self._on_exit = on_exit
+        self._attempt = training.join(self)
+        #: The snapshot that is being written: its step, when it can be done, and the order's fence.
+        self._write: tuple[int, float, int | None] | None = None
+        self._exit_code: int | None = None  # of its exit after that snapshot
+        self._is_announced = False
+
+    @property
+    def is_working(self) -> bool:
+        """Whether it takes part in collectives."""
+        return self.is_alive and not self.is_frozen and self._exit_code is None
+
+    @property
+    def is_writing(self) -> bool:
+        """Whether a snapshot of its state is being written, by itself or by its agent."""
+        return self._write is not None and not self.is_lost
+
+    @property
+    def has_trained(self) -> bool:
+        """Whether it has finished a step."""
+        return self._attempt.step is not None and self._training.step_t > self.began_t
+
+    def report(self, kind: str, value: int | str | None, **data: object) -> None:
+        """Send a signal about itself."""
+        data |= {"attempt": self.key.attempt, "launch": self.key.launch, "slot": self.index}
+        job = self._training.name
+        self.machine.report(
+            Signal(t=0.0, kind=kind, job=job, rank=self.index, value=value, data=data)
+        )
+
+    def advance(self, now: float) -> None:
+        """Finish a snapshot, or fail because of its node."""
+        if self.is_lost or self.is_frozen:
+            return
+        if self._write is not None and now >= self._write[1] and not self._training.storage.hangs:
+            step, _, fence = self._write
+            self._write = None
+            self._training.saved = max(self._training.saved, step)
+            self.report("snapshot", step, state="committed", cause="emergency", fence=fence)
+        if self.code is not None:
+            return
+        flaw = self.machine.flaw
+        if self._exit_code is not None and self._write is None:
+            self.exit(self._exit_code)
+        elif flaw is Flaw.FAILS_STARTS and now >= self.began_t + 1:
+            self.exit(1, "ImportError: libcudnn.so.9: cannot open shared object file")
+        elif flaw is Flaw.GPU_LOST and now >= self.began_t + 1:
+            self.exit(1, "RuntimeError: CUDA error: unspecified launch failure")
+        elif flaw is Flaw.CRASHES_RANKS and now >= self.began_t + CRASH_SECONDS:
+            self.exit(-11)
+        elif not self._is_announced and now >= self.began_t + 1:
+            self._announce()
+
+    def _announce(self) -> None:
+        """Attach to the agent."""
+        self._is_announced = True
+        data = {
+            "attempt": self.key.attempt,
+            "launch": self.key.launch,
+            "world": JOB_NODES,
+            "members": [[self.index, 0]],
+            "synchronous": False,
+            "told_by": "rank",
+        }
+        job = self._training.name
+        attempt = self.key.attempt
+        self.machine.report(
+            Signal(t=0.0, kind="job", job=job, value=attempt, source="agent", data=data)
+        )
+        self.report("phase", "init", progress=0)
+        stop = self.machine.stop_order
+        if stop is not None and 0 < self.key.fence < stop.fence:
+            self.exit(STOPPED)
+
+    def hang(self) -> None:
+        """Block its process group for good."""
+        self._attempt.is_hung = True
+
+    def lose_peer(self) -> None:
+        """Fail in a collective, save, and exit."""
+        self.report("collective_error", None, code="Connection closed by peer")
+        self.error = "RuntimeError: Connection closed by peer"
+        self._save_and_exit(1)
+
+    def terminate(self) -> None:
+        if self.is_alive:
+            self._save_and_exit(TERMINATED)
+
+    def kill(self) -> None:
+        step = self._step_held()
+        if step is not None and self.machine.copies.get(self._training.name, 0) < step:
+            self._training.discarded = max(self._training.discarded, step)
+        self.exit(-9)
+
+    def obey(self, order: Order) -> None:
+        is_meant = order.job in (None, self._training.name) and order.attempt in (
+            None,
+            self.key.attempt,
+        )
+        if not is_meant or self.is_lost:
+            return
+        if order.order == "stop" and self.is_alive:
+            self._save_and_exit(STOPPED)
+        elif order.order == "copy" and not order.stalled and not self.is_frozen:
+            self._copy()
+        elif order.order == "publish" and not self.is_frozen:
+            self._save(order.fence)
+
+    def exit(self, code: int, error: str = "") -> None:
+        """End. Its agent finishes a snapshot that it was writing only if that was ordered."""
+        if not self.is_alive:
+            return
+        self.code = code
+        self.machine.rank_failures += self._exit_code is None and code != 0
+        self.error = error or self.error
+        if self._write is not None and self._write[2] is None:
+            self._write = None
+        self._training.note(f"{self._training.name}: rank {self.index} ends with {code}")
+        if self._on_exit is not None:
+            self._on_exit(self)
+        else:
+            self.report("process_exit", code, asked_to_stop=self._exit_code == TERMINATED)
+
+    def _step_held(self) -> int | None:
+        is_readable = self.is_alive and self.machine.flaw is not Flaw.GPU_LOST
+        return self._attempt.step if is_readable else None
+
+    def _copy(self) -> None:
+        if (step := self._step_held()) is not None:
+            self.machine.copies[self._training.name] = step
+
+    def _save(self, fence: int | None) -> None:
+        """Write its newest copy; after its exit the agent does."""
+        self._copy()
+        step = self.machine.copies.get(self._training.name)
+        if step is not None and step == self._attempt.step:
+            due_t = self._write[1] if self._write else time.monotonic() + WRITE_SECONDS
+            self._write = (step, due_t, fence or (self._write[2] if self._write else None))
+
+    def _save_and_exit(self, code: int) -> None:
+        if self._exit_code is None:
+            self._exit_code = code
+            self._save(None)

@@ -1,0 +1,128 @@
+"""Generated weeks: seeds that once failed hold, and faults that are put back are found."""
+
+import subprocess
+import sys
+from functools import partial
+
+import pytest
+
+from alerts.schedulers import slurm
+from detectors.core import job_states, restart_plans
+from detectors.core.job_controller import JobController
+from detectors.core.job_states import JobFacts
+from detectors.core.rules.jobs import exits
+from detectors.core.state import JobState
+from detectors.witness import webhook_bodies
+from drills.chaos.weeks import kubernetes_model, launchers
+from drills.chaos.weeks.story import make_story, shrink
+from drills.chaos.weeks.week import play_week
+from outrider.launcher.coordinator import Coordinator, JobPlan
+from outrider.recovery.failure_record import FailureRecord
+
+#: Seed -> the bug that it has found.
+FOUND = {
+    16: "a spare with a missing library made the job fail for good",
+    40: "storage counted as hanging while one of its clients had no power",
+    44: "a late order ended pods that had been started again, without a snapshot",
+    59: "spares of an allocation became slots of the requeued job",
+    62: "the answer about a deleted job ended the one that was submitted after it",
+    71: "pods returned to a node that had failed twice",
+    76: "an attempt was restarted before its nodes were known",
+    101: "the peers of a rank that died before it attached were blamed",
+    102: "a drained job whose other pod was lost counted as finished",
+    136: "an order during a suspension killed the ranks at the resume",
+}
+
+
+@pytest.mark.parametrize("seed", sorted({*range(1, 16), *FOUND}))
+def test_every_invariant_holds(tmp_path, seed):
+    result = play_week(make_story(seed), tmp_path)
+    assert result.violations == [], "\n".join([FOUND.get(seed, ""), *result.timeline])
+
+
+def test_another_process_plays_the_same_week(tmp_path):
+    options = ["simulate", "--chaos", "--weeks", "--runs", "1", "--seed", "3"]
+    command = [sys.executable, "-m", "outrider.cli.shell", *options]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=500, check=True)
+    assert done.stdout.startswith("\n".join(play_week(make_story(3), tmp_path).timeline))
+
+
+def without_rule(patch, name):
+    rules = tuple(rule for rule in job_states.RULES if rule.__name__ != name)
+    patch.setattr(job_states, "RULES", rules)
+
+
+def never_leave_a_node_without_an_xid(patch):
+    patch.setattr(FailureRecord, "suspects", lambda *_: set())
+
+
+def order_a_restart_only_once(patch):
+    without_rule(patch, "_needs_an_order")
+
+
+def restart_while_storage_hangs(patch):
+    patch.setattr(JobController, "_hanging_storage", lambda *_: "")
+
+
+def requeue_a_suspended_job(patch):
+    patch.setattr(slurm, "SUSPENDED", frozenset())
+
+
+def overlook_that_a_job_was_cancelled(patch):
+    without_rule(patch, "_cancelled")
+    patch.setattr(JobController, "give_up", lambda *_: [])
+    patch.setattr(JobFacts, "scheduler_state", "")
+
+
+def overlook_a_failure_that_is_reported_after_the_teardown(patch):
+    patch.setattr(exits, "_precedes_teardown", lambda *_: False)
+
+
+def overlook_pods_that_count_their_attempts_again(patch):
+    patch.setattr(JobState, "epoch_of", lambda self, *_: self.epoch)
+
+
+def count_evictions_as_failures(patch):
+    patch.setattr(Coordinator, "_on_leaving", lambda *_: None)
+    patch.setattr(launchers, "JobPlan", partial(JobPlan, max_restarts=0))
+
+
+def give_up_on_a_pod_that_waits_for_a_node(patch):
+    patch.setattr(launchers, "JobPlan", partial(JobPlan, wait_seconds=10.0))
+    patch.setattr(kubernetes_model, "REPLACED_CODES", {137, 143})
+
+
+def fail_the_job_with_a_deleted_pod(patch):
+    patch.setattr(kubernetes_model, "REPLACED_CODES", {75})
+
+
+def start_ranks_on_a_quarantined_node(patch):
+    patch.setattr(restart_plans, "place", lambda *_, **__: {})
+    patch.setattr(Coordinator, "_on_service", lambda *_, **__: None)
+
+
+def page_no_one_about_a_broken_node(patch):
+    patch.setattr(webhook_bodies, "_summary", lambda _: webhook_bodies.IncidentSummary())
+
+
+PUT_BACK = [
+    (never_leave_a_node_without_an_xid, "trains again", 5),
+    (restart_while_storage_hangs, "no step lost", 56),
+    (requeue_a_suspended_job, "no decision of a person undone", 64),
+    (count_evictions_as_failures, "trains again", 124),
+    (start_ranks_on_a_quarantined_node, "no start on a bad node", 8),
+    (page_no_one_about_a_broken_node, "trains again", 196),
+]
+
+
+@pytest.mark.parametrize(("plant", "invariant", "seed"), PUT_BACK)
+def test_a_fault_that_is_put_back_is_found(tmp_path, monkeypatch, plant, invariant, seed):
+    assert not play_week(make_story(seed), tmp_path).violations
+    plant(monkeypatch)
+    assert invariant in {one.invariant for one in play_week(make_story(seed), tmp_path).violations}
+
+
+def test_a_failed_week_is_shrunk_to_the_events_that_it_needs():
+    story = make_story(62)
+    needed = {story.events[1], story.events[4]}
+    assert set(shrink(story, lambda shorter: needed <= set(shorter.events)).events) == needed

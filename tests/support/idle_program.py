@@ -1,0 +1,19 @@
+"""Machines and a program for the models of schedulers, where no training is needed."""
+
+from drills.chaos.weeks.machines import Machine, Process
+from drills.chaos.weeks.scheduler_model import Submission
+
+
+class Sleeper(Process):
+    def terminate(self):
+        self.code = 143
+
+    kill = terminate
+
+
+def machines(*names):
+    return {name: Machine(name, None) for name in names}
+
+
+def sleeping_job(name):
+    return Submission(name, lambda machine, environment: Sleeper(machine), has_launchers=False)
