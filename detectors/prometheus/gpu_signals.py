@@ -5,8 +5,9 @@ from dataclasses import dataclass, field
 from statistics import median
 from typing import Final
 
+from detectors.prometheus.blank_gauges import BLANK_REASON, BlankGauges
 from detectors.prometheus.channels import Channel, Form
-from detectors.prometheus.frozen_gauges import FrozenGauges
+from detectors.prometheus.frozen_gauges import FROZEN_REASON, FrozenGauges
 from detectors.prometheus.gpu_presence import GpuPresence
 from detectors.prometheus.measures import (
     GPU_COUNTERS,
@@ -95,7 +96,8 @@ class GpuSignals:
         #: Times in the present piece at which a series of Xids begins with 0: no event did that.
         self._zero_begins: set[float] = set()
         self._presence = GpuPresence(expected)
-        self.frozen = FrozenGauges()
+        self._frozen = FrozenGauges()
+        self._blank = BlankGauges()
 
     @property
     def count(self) -> int:
@@ -106,6 +108,18 @@ class GpuSignals:
     def is_unsettled(self) -> bool:
         """Whether GPUs are absent, but not yet for long enough to be reported."""
         return self._presence.is_unsettled
+
+    @property
+    def blind_reason(self) -> str:
+        """Why the newest samples show nothing of the GPUs; empty: they do."""
+        if self._blank.is_blank:
+            return BLANK_REASON
+        return FROZEN_REASON if self._frozen.is_frozen else ""
+
+    def blind_spans(self) -> list[tuple[float, float, str]]:
+        """Return the start, end and reason of each time in which that was so."""
+        blank = [(*span, BLANK_REASON) for span in self._blank.spans]
+        return blank + [(*span, FROZEN_REASON) for span in self._frozen.spans]
 
     def undated_xids(self) -> set[int]:
         """Return the codes of `old_xids` that are still shown."""
@@ -149,8 +163,9 @@ class GpuSignals:
             yield from self._width(gpu, gpus)
         yield from self._count(gpus, is_partial)
         if with_gauges:
-            tracks = (track for gpu in gpus for track in gpu.tracks)
-            self.frozen.add(track for track in tracks if track.channel.form is Form.GPU_GAUGE)
+            tracks = [track for gpu in gpus for track in gpu.tracks]
+            self._frozen.add(track for track in tracks if track.channel.form is Form.GPU_GAUGE)
+            self._blank.add(track for track in tracks if track.channel.measure in PRESENCE)
 
     def _signal(
         self, names: GpuLabels, t: float, kind: str, data: SignalData, value: int | None = None

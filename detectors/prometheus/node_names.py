@@ -156,7 +156,10 @@ class NodeNames:
             resolution.evidence[x] for x in sorted(chosen & resolution.evidence.keys())
         )
         ways = [f"{counted(count, 'node')} by {how}" for how, count in counts.most_common()]
-        return [f"Named: {', '.join(ways)}."] * bool(ways) + self.doubts(chosen)
+        found = [f"Named: {', '.join(ways)}."] * bool(ways)
+        if ways and self.node_label and f"the label {self.node_label}" not in counts:
+            found.append(f"The label {self.node_label} was chosen, but has named no node.")
+        return found + self.doubts(chosen)
 
     def doubts(self, nodes: set[str]) -> list[str]:
         """Return where the labels of some nodes disagree, and what settles it."""

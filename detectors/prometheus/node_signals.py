@@ -99,13 +99,13 @@ class NodeSignals:
         return {KIND_OF[channel.form] for channel in self._tracks if channel.form in KIND_OF}
 
     @property
-    def is_frozen(self) -> bool:
-        """Whether the newest samples of its GPUs are old values that an exporter repeats."""
-        return any(exporter.frozen.is_frozen for exporter in self._exporters.values())
+    def gpu_blind_reason(self) -> str:
+        """Why an exporter's newest samples show nothing of the GPUs; empty: they do."""
+        return max((exporter.blind_reason for exporter in self._exporters.values()), default="")
 
-    def frozen_spans(self) -> list[tuple[float, float]]:
-        """Return the times in which that was so."""
-        return [span for exporter in self._exporters.values() for span in exporter.frozen.spans]
+    def gpu_blind_spans(self) -> list[tuple[float, float, str]]:
+        """Return the start, end and reason of each time in which that was so."""
+        return [span for exporter in self._exporters.values() for span in exporter.blind_spans()]
 
     @property
     def measures(self) -> set[str]:

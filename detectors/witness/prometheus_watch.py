@@ -25,7 +25,6 @@ from detectors.prometheus.exporter_gaps import (
     exporter_gaps,
     unseen_faults,
 )
-from detectors.prometheus.frozen_gauges import FROZEN_REASON
 from detectors.prometheus.gpu_signals import SOURCE
 from detectors.prometheus.labels import Target
 from detectors.prometheus.name_conflicts import name_conflict
@@ -186,7 +185,7 @@ class PrometheusWatch:
         self.agentless.clear()
         for name in () if error else self._watched() & self._seen - self._unread.keys():
             node = self._nodes[name]
-            is_blind = node.trouble or node.signals.is_frozen
+            is_blind = node.trouble or node.signals.gpu_blind_reason
             if not is_blind and not any(map(self._is_serious, node.signals.undated_xids())):
                 self.agentless[name] = node.measures
         self._update_gaps()
@@ -357,8 +356,8 @@ class PrometheusWatch:
         if node.trouble:
             return all_blind(node.trouble)
         gaps = exporter_gaps(node.signals.kinds)
-        if node.signals.is_frozen:
-            gaps += (Gap(kinds=KINDS_OF["gpus"], reason=FROZEN_REASON),)
+        if reason := node.signals.gpu_blind_reason:
+            gaps += (Gap(kinds=KINDS_OF["gpus"], reason=reason),)
         lost = tuple(kind for kind in KINDS_OF["host"] if kind in node.signals.kinds)
         if lost and "host" not in node.expected:
             gaps += (Gap(kinds=lost, reason="the store has no recent series of them"),)

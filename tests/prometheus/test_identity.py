@@ -133,3 +133,10 @@ def test_a_selector_is_parsed_and_never_pasted_into_a_query() -> None:
     for text in ('a="b"} or up{', "cluster", 'a=~"("', '__name__="up"'):
         with pytest.raises(ValueError, match="selector: "):
             PrometheusSection(selector=text)
+
+
+@pytest.mark.parametrize(("label", "is_noted"), [("machine", True), ("Hostname", False)])
+def test_a_chosen_label_that_names_no_node_is_reported(label: str, is_noted: bool) -> None:
+    names = NodeNames(node_label=label)
+    names.learn({"instance": "10.0.0.1:9400", "Hostname": "n1", "UUID": "GPU-1"}, has_gpus=True)
+    assert any("has named no node" in note for note in names.notes(["n1"])) == is_noted

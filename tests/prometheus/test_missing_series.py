@@ -250,3 +250,29 @@ async def served(respond):
         yield f"http://127.0.0.1:{runner.addresses[0][1]}"
     finally:
         await runner.cleanup()
+
+
+@pytest.mark.parametrize("blank", [float("nan"), 2147483634])
+def test_an_exporter_without_values_is_a_blind_spot_and_no_fault(tmp_path, blank) -> None:
+    def saved(*blank_gpus: int):
+        rows = [gpu(index, (0, 600)) for index in range(2)]
+        for index, row in enumerate(rows):
+            row.values += gpu(index, (600, END), value=blank if index in blank_gpus else 60).values
+        path = tmp_path / "answer.json"
+        data = {"resultType": "matrix", "result": rows}
+        path.write_bytes(msgspec.json.encode({"status": "success", "data": data}))
+        return CliRunner().invoke(inspect, [str(path)], standalone_mode=False)
+
+    result = saved(0, 1)
+    assert (result.return_value, "0 incidents" in result.output) == (2, True)
+    assert "NaN or blank" in result.output
+    assert "NaN or blank" not in saved(0).output
+
+
+def test_an_exporter_is_blind_only_while_its_values_stay_away() -> None:
+    signals = NodeSignals("n1")
+    reasons = []
+    for start, end, value in ((0, 60, "NaN"), (60, 600, "NaN"), (600, 660, 60)):
+        signals.read([gpu(0, (start, end), value=value)])
+        reasons.append(bool(signals.gpu_blind_reason))
+    assert reasons == [False, True, False]

@@ -288,3 +288,23 @@ async def test_three_witnesses_confirm_a_scraped_xid_and_then_their_blindness(
     assert [one for one in faults if not one.startswith("monitor.")] == ["gpu.fallen_off_bus"]
     assert "1 node without an agent cannot be watched" in str(status.warnings)
     assert sum(one.engine.errors for one in witnesses) == 0
+
+
+async def test_an_exporter_without_values_is_a_blind_spot_until_they_are_back(
+    tmp_path: Path,
+) -> None:
+    site = Site(2, days=0.1, step=60, end=1_772_582_400, gpus=2)
+    blank, other = site.machines
+    start = site.start + HOUR
+    for gauge, gpu in itertools.product(GAUGES, range(2)):
+        blank.set(gauge, gpu, start, start + 600, 2147483634)
+    rows = [row for machine in site.machines for row in site.courses(machine)]
+    with prometheus_with(tmp_path, site.times, rows) as url:
+        async with watching(url, start, Node(node=blank.name), Node(node=other.name)) as watched:
+            await watched.read(5)
+            (gap,) = (one for one in watched.watch.gaps(blank.name) if one.is_blind)
+            assert "NaN or blank" in gap.reason
+            assert list(watched.watch.agentless) == [other.name]
+            await watched.read(3)
+            assert sorted(watched.watch.agentless) == [blank.name, other.name]
+    assert watched.decisions == []

@@ -13,7 +13,6 @@ from detectors.prometheus.exporter_gaps import (
     all_blind,
     exporter_gaps,
 )
-from detectors.prometheus.frozen_gauges import FROZEN_REASON
 from detectors.prometheus.node_signals import NodeSignals
 from outrider import coverage as watched
 from outrider.catalogue import FAULTS, RESPONSES, Culprit, Repair, Response
@@ -131,8 +130,11 @@ class History:
                 (gap.reason for gap in gaps), key=len, default=NO_SERIES
             )
             return
-        frozen = (Gap(signals.node, *span, reason=FROZEN_REASON) for span in signals.frozen_spans())
-        self.gaps += _without_overlaps([*gaps, *frozen])
+        blind = (
+            Gap(signals.node, start, end, reason=reason)
+            for start, end, reason in signals.gpu_blind_spans()
+        )
+        self.gaps += _without_overlaps([*gaps, *blind])
         self.kinds[signals.node] = signals.kinds
         self.unknown_interfaces |= signals.unknown_interfaces
         self.incidents += incidents
