@@ -446,12 +446,19 @@ class IncidentStore:
         )
 
     def _suspected_nodes(self, incident: Incident) -> set[str]:
-        """Return the spares that other open incidents are about: they take no slot now."""
+        """Return the spares that other open incidents are about: they take no slot now.
+
+        A fault of a mount does not count if the job's own nodes have it too.
+        """
         by_node = self._index.on_node
+        spares = by_node.keys() & self.recovery.possible_spares(incident)
+        on_jobs = (other for job in incident.jobs if spares for other in self.open_on_job(job))
+        shared = {(other.fault, other.subject.mount) for other in on_jobs if other.subject.mount}
         return {
             node
-            for node in by_node.keys() & self.recovery.possible_spares(incident)
-            if by_node[node].keys() != {incident.id}
+            for node in spares
+            for other in self.open_on_node(node)
+            if other is not incident and (other.fault, other.subject.mount) not in shared
         }
 
     # --- jobs that come and go ---

@@ -100,6 +100,17 @@ def test_a_spare_that_an_administrator_has_drained_takes_no_rank():
     assert moves(cluster) == {"n2": "n6"}
 
 
+def test_a_spare_is_used_although_the_file_system_is_full_for_all_nodes():
+    cluster = running()
+    for node in cluster.beat_to:
+        data = {"ok": False, "error": "No space left on device"}
+        cluster.signal("storage", node=node, mount="/shared", data=data)
+    cluster.run(2)
+    assert cluster.confirmed().count("storage.full") == 6
+    lose_gpu(cluster)
+    assert moves(cluster) == {"n2": "n5"}
+
+
 @pytest.mark.parametrize("relief", ["release", "idle node"])
 def test_a_job_without_a_node_waits_and_comes_back_without_a_command(relief):
     cluster = running(spares=0)
