@@ -233,7 +233,7 @@ def read_signals(
             raise InputError(AUTOMATIC_TOO_LONG, file=file, line=number, key="t")
         if signal.t - last > GAP_SECONDS_MAX and last > -math.inf:
             reason = (
-                "is more than 31 days after the line before: split the trace; times are seconds"
+                "is more than 31 days after the line before: times are in seconds; split the trace"
             )
             raise InputError(reason, file=file, line=number, key="t")
         last = signal.t

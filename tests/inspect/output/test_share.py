@@ -10,9 +10,9 @@ LOG = """\
 mlopez@tiber:~$ sbatch fit.sh
 tiber:71:71 [0] NCCL INFO NCCL version 2.21.5+cuda12.4
 [rank3]: Traceback (most recent call last):
-[rank3]:   File "/home/mlopez/merger/fit.py", line 61, in main
+[rank3]:   File "/users/mlopez/merger/fit.py", line 61, in main
 [rank3]:     load("hunter2")
-[rank3]:   File "/home/mlopez/env/lib/python3.12/site-packages/kit/io.py", line 9, in load
+[rank3]:   File "/users/mlopez/env/lib/python3.12/site-packages/kit/io.py", line 9, in load
 [rank3]:     raise Refused(reason)
 [rank3]: kit.Refused: mlopez cannot read /data/merger/a.bin on tiber, token=hunter2
 srun: error: arno: task 3: Exited with exit code 1
