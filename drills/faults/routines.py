@@ -11,7 +11,7 @@ from drills.faults.gpus import xid_and_exit
 from drills.faults.kind import any_rank, kill, kind
 from drills.harness.processes import JOB_UP_SECONDS, DrillError, until
 from drills.harness.training.campaign_cluster import CampaignCluster
-from drills.harness.training.site import WITNESSES
+from drills.harness.training.site import JOB, WITNESSES
 
 
 def _is_gone(path: Path) -> bool:
@@ -106,4 +106,36 @@ async def paused_site(c: CampaignCluster, chance: random.Random) -> float:
     await c.operate("pause", on=False)
     if was_restarted:
         raise DrillError("the job was restarted while the site was paused")
+    return now
+
+
+@kind(
+    "routine",
+    "an operator moves the job off a node",
+    faults=("job.planned_stop",),
+    restarts=(1, 1),
+    lost_steps_max=0,
+)
+async def job_moved(c: CampaignCluster, chance: random.Random) -> float:
+    node = chance.choice(c.job_nodes)
+    before = c.attempt
+    now = time.monotonic()
+    await c.operate("move", job=JOB, node=node)
+    await until(lambda: c.has_started_after(before), "the job does not restart", JOB_UP_SECONDS)
+    await until(lambda: node not in c.job_nodes, f"the job is still on {node}")
+    return now
+
+
+@kind("routine", "an operator asks for a snapshot", faults=("job.planned_stop",))
+async def saved_now(c: CampaignCluster, _chance: random.Random) -> float:
+    now = time.monotonic()
+    await c.operate("save", job=JOB)
+
+    async def is_saved() -> bool:
+        return any(
+            one.times.get("confirmed", 0.0) > now and "the snapshot is done" in one.explanation
+            for one in await c.list_incidents()
+        )
+
+    await until(is_saved, "no snapshot is committed")
     return now

@@ -4,9 +4,10 @@ import asyncio
 import random
 import time
 
+from drills.faults.gpus import xid_79
 from drills.faults.kind import kind
 from drills.harness.disk import Disk
-from drills.harness.processes import DrillError
+from drills.harness.processes import JOB_UP_SECONDS, DrillError, until
 from drills.harness.training.campaign_cluster import CampaignCluster
 
 
@@ -49,4 +50,25 @@ async def disk_hung(c: CampaignCluster, _chance: random.Random) -> float:
     ]
     if not any(f"{len(c.nodes)} nodes" in text for text in texts):
         raise DrillError(f"it hung on all nodes, but the incidents say: {texts}")
+    return now
+
+
+@kind(
+    "several",
+    "a GPU falls off the bus while the file system of the snapshots is full",
+    faults=("gpu.fallen_off_bus",),
+    also=("storage.full", "job.snapshot_failed"),
+    restarts=(1, 1),
+    limit_seconds=15.0,
+    needs_disk=True,
+)
+async def xid_on_full_disk(c: CampaignCluster, chance: random.Random) -> float:
+    before = c.attempt
+    await asyncio.to_thread(_disk(c).fill)
+    try:
+        await asyncio.sleep(1.0)
+        now = await xid_79(c, chance)
+        await until(lambda: c.has_started_after(before), "the job does not restart", JOB_UP_SECONDS)
+    finally:
+        await asyncio.to_thread(_disk(c).free)
     return now

@@ -1,6 +1,7 @@
 """Real Slurm as the scheduler of a campaign: a slurmd in the network namespace of each node."""
 
 import asyncio
+import re
 import shlex
 import signal
 from collections.abc import Mapping
@@ -18,10 +19,26 @@ __all__ = ["PROGRAMS", "SPARES", "SlurmDaemons", "missing_program", "write_slurm
 
 #: Nodes that wait in the job's allocation.
 SPARES: Final = 2
-#: `deploy/slurm/run.sbatch` says why.
-_SKIP_STEPS: Final = (
-    "for _ in $(seq $((SLURM_RESTART_COUNT % 4))); do srun -N1 -n1 sh -c true; done"
-)
+#: A copy of `deploy/slurm/run.sbatch`, which is not installed; a test compares the two.
+BATCH_SCRIPT: Final = Path(__file__).with_name("run.sbatch")
+
+
+def batch_script(site: Site, task: str) -> str:
+    """Return the shipped batch script with what a user edits: sizes, paths and command."""
+    script = BATCH_SCRIPT.read_text(encoding="utf-8")
+    edits = {
+        r"--job-name=llm": f"--job-name={JOB}",
+        r"--nodes=16-17": f"--nodes={WORLD}-{WORLD + SPARES}",
+        r"#SBATCH --gpus-per-node.*\n": "",
+        r"/shared/snapshots": shlex.quote(str(site.snapshots())),
+        r"\$\(mktemp .*": shlex.quote(str(site.status_file())),
+        r'rm -f "\$status"\n': "",
+        r"(?s:outrider run --nnodes.*train\.py)": task,
+    }
+    for pattern, text in edits.items():
+        script, count = re.subn(pattern, text.replace("\\", r"\\"), script)
+        assert count == 1, pattern
+    return script
 
 
 class SlurmDaemons(DrillScheduler):
@@ -69,25 +86,21 @@ class SlurmDaemons(DrillScheduler):
         await node.run("slurmd", self._slurm.node_command(node.name), self.environment)
 
     async def _start_job(self) -> None:
-        """Submit a script like `deploy/slurm/run.sbatch`. Nodes beyond the job's are its spares."""
+        """Submit the shipped batch script. Nodes beyond the job's are its spares."""
         logs = self.site.folder / "logs"
         task = (
             f'export OUTRIDER_AGENT={shlex.quote(str(self.site.run_dir))}/"$SLURMD_NODENAME"'
             f'/agent.sock; exec "$@" '
             f'>> {shlex.quote(str(logs))}/launcher-"$SLURMD_NODENAME".log 2>&1'
         )
-        words = ["srun", "--kill-on-bad-exit=0", "--no-kill", "sh", "-c", task, "sh"]
+        script = self.site.folder / "run.sbatch"
+        words = ["sh", "-c", task, "sh", *self.launcher_command()]
+        script.write_text(batch_script(self.site, shlex.join(words)), encoding="utf-8")
         number = await asyncio.to_thread(
             self._slurm.sbatch,
-            f"--job-name={JOB}",
-            f"--nodes={WORLD + SPARES}",
-            "--ntasks-per-node=1",
-            "--no-kill",
-            "--requeue",
-            "--dependency=singleton",
             "--open-mode=append",
             f"--output={logs}/slurm-%j.log",
-            f"--wrap={_SKIP_STEPS}; {shlex.join([*words, *self.launcher_command()])}",
+            str(script),
             GLOO_SOCKET_IFNAME="eth0",
             **self.job_environment,
         )

@@ -19,6 +19,20 @@ RELEASE: Final = "outrider"
 TRAINING: Final = "training"
 WITNESS_USER: Final = 10001
 _JOB_LABEL: Final = {"outrider.dev/job": JOB}
+#: As in `deploy/kubernetes/jobset.yaml`; a test compares the two.
+FAILURE_POLICY: Final = {
+    "backoffLimit": 20,
+    "podFailurePolicy": {
+        "rules": [
+            {
+                "action": "Ignore",
+                "onPodConditions": [{"type": "DisruptionTarget", "status": "True"}],
+            },
+            {"action": "Ignore", "onExitCodes": {"operator": "In", "values": [75, 143]}},
+            {"action": "FailJob", "onExitCodes": {"operator": "NotIn", "values": [137]}},
+        ]
+    },
+}
 
 
 def chart_values(site: PodSite) -> JsonObject:
@@ -80,10 +94,10 @@ def job_endpoint() -> str:
 
 
 def job_object(site: PodSite, command: Sequence[str], environment: Mapping[str, str]) -> JsonObject:
-    """Return the Job: the pods of `deploy/kubernetes/jobset.yaml`, under default settings.
+    """Return the Job: the pods and the failure policy of `deploy/kubernetes/jobset.yaml`.
 
-    It has no failure policy and no spares, so Kubernetes has to replace a lost node. The pods run
-    Outrider from the agent's image, and torch from this machine.
+    It has no spares, so Kubernetes has to replace a lost node. The pods run Outrider
+    from the agent's image, and torch from this machine.
     """
     torch = importlib.util.find_spec("torch")
     assert torch is not None and torch.origin is not None
@@ -140,6 +154,7 @@ def job_object(site: PodSite, command: Sequence[str], environment: Mapping[str, 
         "parallelism": site.world,
         "completions": site.world,
         "completionMode": "Indexed",
+        **FAILURE_POLICY,
         "template": {"metadata": {"labels": _JOB_LABEL}, "spec": pod},
     }
     return _object("Job", JOB, TRAINING, spec=spec) | {"apiVersion": "batch/v1"}

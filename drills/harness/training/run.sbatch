@@ -1,0 +1,36 @@
+#!/bin/bash
+# A training job that continues inside its allocation after a fault: a spare node takes the place of a
+# lost one. Where no spare is left, Outrider or Slurm queues the job again.
+#SBATCH --job-name=llm
+# 16 nodes train (--nnodes below). A further one is a spare, if it is free when the job starts.
+#SBATCH --nodes=16-17
+#SBATCH --ntasks-per-node=1
+#SBATCH --gpus-per-node=8 --exclusive --mem=0
+#SBATCH --no-kill
+#SBATCH --requeue
+# Two jobs of one name would share their snapshots: the second one waits for the first.
+#SBATCH --dependency=singleton
+
+# A requeued job counts its steps from 0 again, and an srun left over from the start before would end
+# the step with its number. So skip some numbers.
+for _ in $(seq $((SLURM_RESTART_COUNT % 4))); do srun --nodes=1 --ntasks=1 sh -c true; done
+# The tasks of a job array are jobs of their own, unless they run one at a time (--array=1-N%1) to
+# continue one run. Their IDs do not grow: the last task has the lowest.
+export OUTRIDER_JOB=$SLURM_JOB_NAME${SLURM_ARRAY_TASK_ID:+-$SLURM_ARRAY_TASK_ID}
+if [ -n "$SLURM_ARRAY_TASK_ID" ] && scontrol show job "${SLURM_ARRAY_JOB_ID}_$SLURM_ARRAY_TASK_ID" |
+    grep -qw ArrayTaskThrottle=1; then
+    export OUTRIDER_JOB=$SLURM_JOB_NAME OUTRIDER_LAUNCH=$SLURM_JOB_ID.task$SLURM_ARRAY_TASK_ID
+fi
+export OUTRIDER_SNAPSHOTS=/shared/snapshots
+status=$(mktemp "$PWD/.status-$SLURM_JOB_ID-XXXXXX")
+# Give the sbatch of --request-spare the partition and time limit of this job, too.
+srun --kill-on-bad-exit=0 --no-kill \
+    outrider run --nnodes 16 --nproc-per-node 8 --status-file "$status" \
+    --request-spare "sbatch --job-name=$OUTRIDER_JOB-spare -N1 --gpus-per-node=8 --exclusive --mem=0 --exclude={lost}" \
+    train.py
+# srun reports the exit status of a lost node, the file that of the job.
+code=$(cat "$status")
+rm -f "$status"
+# 75: no node was left for a slot.
+if [ "$code" = 75 ] && ((SLURM_RESTART_COUNT < 10)); then scontrol requeue "$SLURM_JOB_ID"; fi
+exit "${code:-1}"
