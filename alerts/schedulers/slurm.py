@@ -335,11 +335,12 @@ class SlurmScheduler:
     @staticmethod
     def _current_slots(saved: RankMap | None, job: SlurmJob, order: Data) -> list[str]:
         placed = nodes_before(order)
-        if placed and set(job.nodes) - set(placed) and order.attempt == job.restarts + 1:
-            return placed  # the other nodes of the allocation are spares of `outrider run`
         allocation = _allocation(job)
-        if placed and order.placement is not None and not allocation:
-            return placed  # a saved map would count those spares as slots
+        is_current = order.attempt == job.restarts + 1
+        if placed and is_current and set(job.nodes) - set(placed):
+            return placed  # the other nodes of the allocation are spares of `outrider run`
+        if placed and order.placement is not None and (is_current or not allocation):
+            return placed  # launchers choose the slots themselves, whatever a saved map says
         if saved is not None:
             known = set(saved.nodes)
             if known == set(allocation) or (not allocation and known >= set(job.nodes)):

@@ -169,6 +169,8 @@ class ConnectionHandler(Protocol):
 
     def claim_job(self, job: str, uid: int, pid: int) -> bool: ...
 
+    def former_rank(self, job: str) -> int | None: ...
+
     def on_rank_hello(self, rank: RankIdentity, connection: "Connection") -> None: ...
 
     def on_rank_event(self, rank: RankIdentity, event: RankEvent) -> None: ...
@@ -424,6 +426,8 @@ class Connection:
                 self._check_job(hello.job)
         if hello.job and server.timeouts is not None:
             answer["timeouts"] = msgspec.to_builtins(server.timeouts(hello.job))
+        if hello.job and (rank := server.handler.former_rank(hello.job)) is not None:
+            answer["former_rank"] = rank
         if hello.secrets and server.secrets is not None:
             secrets = server.secrets(self.uid, hello.job)
             answer |= {"secrets": secrets or [], "pending": secrets is None}

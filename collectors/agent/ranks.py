@@ -19,7 +19,7 @@ from collectors.agent.local_socket import Connection, ExitReport, JobDescription
 from collectors.agent.loop import EventLoop
 from collectors.agent.lost_ranks import LostRankWriter, WrittenSnapshot
 from collectors.agent.partner import PartnerCopies
-from collectors.agent.slots import RankIdentity, Slot, SlotTable
+from collectors.agent.slots import RankIdentity, Slot, SlotTable, of_newest_start
 from collectors.agent.snapshot_progress import SnapshotProgress
 from collectors.runtime.pidfd import open_pidfd, process_start_ticks, process_state, read_exit_code
 from collectors.runtime.types import ChangeFilter, LocalRank
@@ -472,6 +472,11 @@ class RankManager:
             return True
         users.update(self._owners.users(job))
         return not users or uid in users or self._owners.is_within_rank(job, pid)
+
+    def former_rank(self, job: str) -> int | None:
+        """Return the first rank of a job's last start here, while its copies are kept."""
+        ranks = of_newest_start([slot.rank for slot in self.table if slot.rank.job == job])
+        return min((rank.slot for rank in ranks), default=None)
 
     def claim_job(self, job: str, uid: int, pid: int, *, is_rank: bool = False) -> bool:
         """Do what `may_use_job` does, and keep the job for that user while the process lives."""

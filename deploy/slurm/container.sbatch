@@ -3,8 +3,8 @@
 # has no sbatch, so a used spare is not replaced: the job is queued again when none is left.
 #SBATCH --job-name=llm
 # 16 nodes train (--nnodes below). A further one is a spare, if it is free when the job starts.
+# With --ntasks-per-node here, Slurm would allocate no more than 16.
 #SBATCH --nodes=16-17
-#SBATCH --ntasks-per-node=1
 #SBATCH --gpus-per-node=8 --exclusive --mem=0
 #SBATCH --no-kill
 #SBATCH --requeue
@@ -24,7 +24,7 @@ fi
 export OUTRIDER_SNAPSHOTS=/shared/snapshots
 status=$(mktemp "$PWD/.status-$SLURM_JOB_ID-XXXXXX")
 # enroot does not mount the host's /run, where the agent's socket is. It shares the host's /dev/shm.
-srun --kill-on-bad-exit=0 --no-kill \
+srun --ntasks-per-node=1 --kill-on-bad-exit=0 --no-kill \
     --container-image=/shared/images/train.sqsh \
     --container-mounts="/run/outrider:/run/outrider:ro,/shared:/shared,$PWD:$PWD" \
     --container-workdir="$PWD" \

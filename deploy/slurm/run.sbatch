@@ -3,8 +3,8 @@
 # lost one. Where no spare is left, Outrider or Slurm queues the job again.
 #SBATCH --job-name=llm
 # 16 nodes train (--nnodes below). A further one is a spare, if it is free when the job starts.
+# With --ntasks-per-node here, Slurm would allocate no more than 16.
 #SBATCH --nodes=16-17
-#SBATCH --ntasks-per-node=1
 #SBATCH --gpus-per-node=8 --exclusive --mem=0
 #SBATCH --no-kill
 #SBATCH --requeue
@@ -24,7 +24,7 @@ fi
 export OUTRIDER_SNAPSHOTS=/shared/snapshots
 status=$(mktemp "$PWD/.status-$SLURM_JOB_ID-XXXXXX")
 # Give the sbatch of --request-spare the partition and time limit of this job, too.
-srun --kill-on-bad-exit=0 --no-kill \
+srun --ntasks-per-node=1 --kill-on-bad-exit=0 --no-kill \
     outrider run --nnodes 16 --nproc-per-node 8 --status-file "$status" \
     --request-spare "sbatch --job-name=$OUTRIDER_JOB-spare -N1 --gpus-per-node=8 --exclusive --mem=0 --exclude={lost}" \
     train.py

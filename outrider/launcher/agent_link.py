@@ -43,6 +43,7 @@ class AgentLink:
         site_acts: the agent says that its site restarts jobs by itself.
         taken_out: the site has taken this node out of service since its last attempt began.
         is_quarantined: it had done so before this launcher connected.
+        former_rank: the first one that the job had here, if the agent still keeps its copies.
         timeouts: those of the site for this job; None: no agent has named them.
     """
 
@@ -57,6 +58,7 @@ class AgentLink:
         self.site_acts = False
         self.taken_out = False
         self.is_quarantined = False
+        self.former_rank: int | None = None
         self.timeouts: SiteTimeouts | None = None
         #: The attempt whose restart the site holds back, and until when.
         self._hold = (0, 0.0)
@@ -141,6 +143,8 @@ class AgentLink:
             self._node = str(answer.get("node", ""))
             self.site_acts = bool(answer.get("acts"))
             self.is_quarantined = bool(answer.get("quarantined"))
+            if self._batch_host and isinstance(rank := answer.get("former_rank"), int):
+                self.former_rank = rank  # elsewhere than in Slurm, users choose each node's place
             self._takes_parts = bool(answer.get("parts"))
             with contextlib.suppress(msgspec.ValidationError):
                 self.timeouts = msgspec.convert(answer.get("timeouts"), SiteTimeouts)

@@ -778,9 +778,20 @@ class Coordinator:
                 places[name] in (None, at) and not self.nodes[name].join.is_quarantined
                 for at, name in enumerate(first)
             )
-            return tuple(first) if in_order or waited >= ORDER_OF_NODES_SECONDS else None
+            is_chosen = in_order or waited >= ORDER_OF_NODES_SECONDS
+            return self._in_former_places(first) if is_chosen else None
         enough = len(ordered) >= plan.nodes_min and waited >= plan.join_seconds
         return tuple(ordered) if enough and plan.nodes_min < plan.nodes_max else None
+
+    def _in_former_places(self, names: list[str]) -> tuple[str, ...]:
+        """Order the nodes of a requeued job so that ranks start where their copies are."""
+        kept: dict[int, str] = {}
+        for join in (self.nodes[name].join for name in names):
+            if join.former_rank is not None and 0 <= join.former_rank < len(names) * join.ranks:
+                kept.setdefault(join.former_rank // join.ranks, join.node)
+        placed = set(kept.values())
+        others = (name for name in names if name not in placed)
+        return tuple(kept.get(index) or next(others) for index in range(len(names)))
 
     def _usable(self, now: float) -> list[str]:
         """Return the nodes that can run ranks now, in the order in which they joined."""

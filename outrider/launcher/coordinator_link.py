@@ -556,8 +556,10 @@ class CoordinatorLink:
         if root:
             job = self._options.plan.job
             try:
-                work = asyncio.to_thread(_raise_job_fence, root, job, fence)
-                fence = await asyncio.wait_for(work, FENCE_SECONDS)
+                async with asyncio.timeout(FENCE_SECONDS):
+                    # In two steps: on a full disk the ranks still need a fence that is not stale.
+                    fence = max(fence, (await asyncio.to_thread(read_fence, root, job)).fence + 1)
+                    fence = (await asyncio.to_thread(raise_fence, root, job, fence)).fence
             except (TimeoutError, OSError, SnapshotError, ValueError) as error:
                 reason = " ".join(str(error).split()) or f"no answer in {FENCE_SECONDS:g} s"
                 self._say(f"warning: {root}: {reason}: old processes may still write snapshots")
@@ -772,9 +774,3 @@ def _allow_connections(nodes: int) -> int:
         )
     resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
     return hard
-
-
-def _raise_job_fence(root: str, job: str, fence: int) -> int:
-    """Raise the job's fence above all that its snapshots have seen, and return it."""
-    fence = max(fence, read_fence(root, job).fence + 1)
-    return raise_fence(root, job, fence).fence

@@ -35,6 +35,7 @@ class Join(_Message, tag="join", frozen=True, kw_only=True):
         takes_parts: it knows that a `Start` or a `Layout` may lack the other nodes.
         wait_seconds, node_failure_seconds: these settings of its site; None: it has none.
         is_quarantined: its scheduler has started it on a node that the site has taken out.
+        former_rank: its first rank in the allocation before, whose copies its agent keeps.
     """
 
     job: str
@@ -51,6 +52,7 @@ class Join(_Message, tag="join", frozen=True, kw_only=True):
     wait_seconds: float | None = None
     node_failure_seconds: float | None = None
     is_quarantined: bool = False
+    former_rank: int | None = None
 
 
 class RankExit(_Message, tag="exit", frozen=True, kw_only=True):

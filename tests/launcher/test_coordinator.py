@@ -6,6 +6,7 @@ from dataclasses import dataclass, field
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from msgspec.structs import replace
 
 from outrider.launcher import coordinator as module
 from outrider.launcher import restart_budget
@@ -581,3 +582,11 @@ def test_launchers_wait_for_as_long_as_the_site_holds_the_restart_back() -> None
     assert job.coordinator.layout.attempt == 1
     job.wait(11)
     assert job.coordinator.layout.attempt == 2
+
+
+def test_the_ranks_of_a_requeued_job_start_where_their_copies_are() -> None:
+    coordinator = Coordinator(JobPlan(job="j", nodes_min=3, nodes_max=3), "n2", 0.0)
+    for place, (node, former) in enumerate((("n2", 8), ("n3", 16), ("n4", None))):
+        join = Join(job="j", node=node, address=node, port=1, ranks=8, master_port=2)
+        coordinator.observe(node, replace(join, node_rank=place, former_rank=former), 0.0)
+    assert coordinator.layout.slots == ("n4", "n2", "n3")
