@@ -7,11 +7,8 @@ from functools import partial
 import pytest
 
 from alerts.schedulers import slurm
-from detectors.core import job_states, restart_plans
+from detectors.core import restart_plans
 from detectors.core.job_controller import JobController
-from detectors.core.job_states import JobFacts
-from detectors.core.rules.jobs import exits
-from detectors.core.state import JobState
 from detectors.witness import webhook_bodies
 from drills.chaos.weeks import kubernetes_model, launchers
 from drills.chaos.weeks.story import make_story, shrink
@@ -47,17 +44,8 @@ def test_another_process_plays_the_same_week(tmp_path):
     assert done.stdout.startswith("\n".join(play_week(make_story(3), tmp_path).timeline))
 
 
-def without_rule(patch, name):
-    rules = tuple(rule for rule in job_states.RULES if rule.__name__ != name)
-    patch.setattr(job_states, "RULES", rules)
-
-
 def never_leave_a_node_without_an_xid(patch):
     patch.setattr(FailureRecord, "suspects", lambda *_: set())
-
-
-def order_a_restart_only_once(patch):
-    without_rule(patch, "_needs_an_order")
 
 
 def restart_while_storage_hangs(patch):
@@ -66,20 +54,6 @@ def restart_while_storage_hangs(patch):
 
 def requeue_a_suspended_job(patch):
     patch.setattr(slurm, "SUSPENDED", frozenset())
-
-
-def overlook_that_a_job_was_cancelled(patch):
-    without_rule(patch, "_cancelled")
-    patch.setattr(JobController, "give_up", lambda *_: [])
-    patch.setattr(JobFacts, "scheduler_state", "")
-
-
-def overlook_a_failure_that_is_reported_after_the_teardown(patch):
-    patch.setattr(exits, "_precedes_teardown", lambda *_: False)
-
-
-def overlook_pods_that_count_their_attempts_again(patch):
-    patch.setattr(JobState, "epoch_of", lambda self, *_: self.epoch)
 
 
 def count_evictions_as_failures(patch):
@@ -105,7 +79,19 @@ def page_no_one_about_a_broken_node(patch):
     patch.setattr(webhook_bodies, "_summary", lambda _: webhook_bodies.IncidentSummary())
 
 
+def kill_ranks_when_their_scheduler_stops_the_job(patch):
+    patch.setattr(launchers.Launcher, "terminate", launchers.Launcher.kill)
+
+
+def lose_the_emergency_snapshot(patch):
+    patch.setattr(webhook_bodies, "_publish_orders", lambda *_: [])
+
+
 PUT_BACK = [
+    (kill_ranks_when_their_scheduler_stops_the_job, "no step lost", 349),
+    (lose_the_emergency_snapshot, "no step lost", 194),
+    (give_up_on_a_pod_that_waits_for_a_node, "trains again", 20134),
+    (fail_the_job_with_a_deleted_pod, "trains again", 189),
     (never_leave_a_node_without_an_xid, "trains again", 5),
     (restart_while_storage_hangs, "no step lost", 56),
     (requeue_a_suspended_job, "no decision of a person undone", 64),

@@ -2,6 +2,7 @@
 
 import time
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
@@ -16,12 +17,12 @@ async def test_the_fence_of_an_attempt_is_raised_once(
 ) -> None:
     raised = []
 
-    def raise_slowly(_root: str, _job: str, fence: int) -> int:
+    def raise_slowly(_root: str, _job: str, fence: int) -> SimpleNamespace:
         raised.append(fence)
         time.sleep(5 * coordinator_link.TICK_SECONDS)
-        return fence + 1
+        return SimpleNamespace(fence=fence)
 
-    monkeypatch.setattr(coordinator_link, "_raise_job_fence", raise_slowly)
+    monkeypatch.setattr(coordinator_link, "raise_fence", raise_slowly)
     options = LaunchOptions(
         plan=JobPlan(job="j"),
         node="n0",
@@ -35,4 +36,4 @@ async def test_the_fence_of_an_attempt_is_raised_once(
         snapshots=str(tmp_path),
     )
     assert await node.Launcher(options, lambda _: None).run() == 0
-    assert raised == [0]
+    assert raised == [1]

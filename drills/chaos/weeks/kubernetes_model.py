@@ -61,6 +61,7 @@ class KubernetesModel:
         self._seen_t = dict.fromkeys(machines, time.monotonic())
         self._kill_t: dict[str, float] = {}
         self._backoff_t: dict[str, float] = {}
+        self._deleted_by_hand: set[str] = set()
         self._occupied: set[str] = set()
         #: Nodes and jobs that a person has cordoned or suspended.
         self._by_people: set[str] = set()
@@ -142,12 +143,14 @@ class KubernetesModel:
             return
         if is_deleted:
             del self.objects[PODS][name]
-        elif process is not None and pod["status"]["phase"] == "Running":
+        # An eviction and a suspension are no failures; any other end of a pod is judged.
+        is_judged = not is_deleted or name in self._deleted_by_hand
+        if process is not None and is_judged and pod["status"]["phase"] == "Running":
             code = 137 if process.code is None else process.code
             pod["status"]["phase"] = "Failed" if code else "Succeeded"
             job = pod["metadata"]["labels"][TARGET.job_label]
             self._backoff_t[job] = now + BACKOFF_SECONDS
-            if code and code not in REPLACED_CODES:
+            if code and code not in REPLACED_CODES and not self.has_ended(job):
                 self._note(f"kubernetes: {job} has failed")
                 failed = {"type": "Failed", "status": "True", "reason": "PodFailurePolicy"}
                 _change(self.objects[JOBS][job], {"status": {"conditions": [failed]}})
@@ -234,6 +237,7 @@ class KubernetesModel:
 
     def preempt(self, job: str) -> None:
         for pod in self._live_pods(job)[-1:]:
+            self._deleted_by_hand.add(pod["metadata"]["name"])
             self.delete_pod(pod)
 
     def drain(self, node: str, *, is_on: bool) -> None:
