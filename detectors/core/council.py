@@ -288,14 +288,18 @@ class Council:
             is_meant = state is None or incident.jobs.get(job, 0) >= state.attempt
             return self.jobs.give_up(job, f"{job} has ended", now) if is_meant else []
         if result.outcome == "done":
-            self.jobs.suspects.note_placed(job, result.detail.nodes or ())
+            self.jobs.suspects.note_placed(job, set(filter(None, result.detail.nodes or ())))
         decisions: list[Decision] = []
-        is_unplaced = result.detail.reason_code == "no_spare" and job not in self.jobs.outages.jobs
-        if is_planned(incident) and is_unplaced and incident.state in OPEN:
+        # Another spare follows one that has failed its check.
+        has_failed = result.outcome == "failed" and result.detail.reason_code != "spare_unfit"
+        is_training = job not in self.jobs.outages.jobs
+        if is_planned(incident) and has_failed and is_training and incident.state in OPEN:
             # The job goes on training, and a restart much later would be a surprise.
             self.recovery.restarts.pop(job, None)
             self.recovery.planner.replaced.pop(job, None)
-            return self.store.close(incident, State.RESOLVED, "no node is free", now)
+            is_unplaced = result.detail.reason_code == "no_spare"
+            reason = "no node is free" if is_unplaced else "the order has failed"
+            return self.store.close(incident, State.RESOLVED, reason, now)
         if result.outcome == "done" and incident.state is State.ACTING:
             decisions += self.store.progress(incident, State.RECOVERING, now)
         for name in sorted({job, *incident.jobs}):  # they may share the spare

@@ -57,14 +57,17 @@ def request_snapshot(
         OutriderError: the snapshot was refused, or was not committed in time.
     """
     name = _order(client, "save", {"job": job, "who": who, "reason": reason}, "saved", sleep)
-    why = "its ranks have not committed a snapshot in time; is it attached with the SDK?"
+    why = (
+        "its ranks have not committed a snapshot in time. That needs the SDK, a step since the "
+        "last snapshot, and a folder that they can write"
+    )
     for incident in _follow(client, name, sleep):
         line = next((line for line in reversed(incident.history) if line.action), None)
         if line is None or not (line.refused or line.outcome):
             continue
         if line.detail is not None and line.detail.step is not None:
             return f"job {job} has saved step {line.detail.step:.0f}"
-        why = line.refused or (line.detail and line.detail.note) or why
+        why = line.refused or why
         break
     raise OutriderError(f"job {job} is not saved: {why}")
 
@@ -121,5 +124,7 @@ def _is_carried_out(incident: IncidentView, job: str) -> bool:
         return True
     else:
         error = line.detail and (line.detail.error or line.detail.reason_code)
+        if line.detail is not None and line.detail.reason_code == "no_target":
+            error = "its launchers cannot carry out the order, and the site has no scheduler"
         why = error or f"the order {line.outcome.replace('_', ' ')}"
     raise OutriderError(f"job {job} is not restarted: {why}")

@@ -213,14 +213,17 @@ def test_move_saves_and_leaves_a_node_that_stays_in_service():
     assert moves(cluster) == {"n3": "n5"} and restart.target.placement.graceful
 
 
-def test_a_move_without_a_free_node_leaves_the_job_training():
+@pytest.mark.parametrize("error", ["no_spare", "no_target"])
+def test_a_move_that_fails_leaves_the_job_training(error):
     cluster = running(spares=0)
     event = OperatorEvent(kind="move", target="j1", node="n3", who="ann")
     cluster.out += cluster.council.observe(event, cluster.now)
-    cluster.result(restarts(cluster)[-1], "failed", reason_code="no_spare")
+    cluster.result(restarts(cluster)[-1], "failed", reason_code=error)
     scheduler_says(cluster, "running", idle=("n9",))
     cluster.run(60)
     assert (len(restarts(cluster)), condition(cluster), cluster.council.open) == (1, None, {})
+    cluster.command("restart", "j1")
+    assert (len(restarts(cluster)), moves(cluster)) == (2, {})
 
 
 def test_save_orders_a_snapshot_and_nothing_else():

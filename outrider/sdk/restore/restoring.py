@@ -276,7 +276,7 @@ class StateFinder(contextlib.ExitStack):
             for copy in self._copies
             if is_saved and copy.step in steps and self._is_usable(copy, None)
         ]
-        attempts = [read_facts(copy.shard)["attempt"] for copy in usable]
+        attempts = [read_facts(cast(memoryview, copy.shard))["attempt"] for copy in usable]
         # Copies of different attempts may belong to different lines of steps.
         attempt, is_unsaved = highest([max(attempts, default=0), not is_saved], identity.world)
         if not attempt or is_unsaved:
