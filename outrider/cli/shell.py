@@ -83,14 +83,14 @@ GROUPS: Final[dict[str, dict[str, str]]] = {
     "Start here": {
         "up": "Run witnesses, console, alerts on one machine",
         "doctor, test": "Check this node's settings; send a test alert",
+        "check-nodes": "Test idle GPUs and links; name the bad nodes",
         "inspect": "Find faults in logs, metrics, dumps or traces",
         "run, check-resume": "Start and restart a job; test its resume",
         "explain": "Explain an Xid, an NCCL error or a fault class",
     },
     "Operate": {
         "status, top": "Show the state of the cluster, once or live",
-        "report": "Sum up a week: goodput, losses, repairs",
-        "incidents": "List incidents, or show one with its evidence",
+        "incidents, report": "List or show incidents; sum up a week",
         "ack, false-alarm": "Acknowledge an incident; close it as wrong",
         "maintenance": "Take no action for a node or job for a while",
         "pause, resume": "Stop all automatic actions; allow them again",

@@ -125,10 +125,10 @@ def first_endpoint(environment: Mapping[str, str]) -> tuple[str, int] | None:
     if allocated_nodes(environment) < 2 or not nodes:
         return None
     job = number_of(environment, "SLURM_JOB_ID") or 0
-    return _slurm_address(expand(nodes)[0]), PORT + job % 1000
+    return slurm_address(expand(nodes)[0]), PORT + job % 1000
 
 
-def _slurm_address(node: str) -> str:
+def slurm_address(node: str) -> str:
     """Return a node's name if it is a host name, else its `NodeAddr` in Slurm."""
     with contextlib.suppress(OSError):
         socket.getaddrinfo(node, None)

@@ -1,0 +1,1 @@
+"""`outrider check-nodes`: active tests of idle nodes, and the search for the bad ones."""

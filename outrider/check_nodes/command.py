@@ -1,0 +1,221 @@
+"""The command `outrider check-nodes`."""
+
+import asyncio
+import importlib.util
+import math
+import os
+import socket
+import sys
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Final
+
+import click
+from rich.progress import BarColumn, MofNCompleteColumn, TextColumn, TimeElapsedColumn
+
+from outrider.check_nodes.messages import RAILS_MAX, End
+from outrider.check_nodes.output import as_json, as_text
+from outrider.check_nodes.procedure import Criteria
+from outrider.check_nodes.settings import CheckSettings
+from outrider.cli.options import config_option
+from outrider.cli.terminal import progress_bar
+from outrider.config.fleet import FleetSection
+from outrider.config.security import read_secrets
+from outrider.config.site import read_config
+from outrider.errors import InputError, OutriderError
+from outrider.launcher.job_secrets import AUTO, NONE, SECRET_VARIABLE, JobSecrets, default_sources
+from outrider.launcher.launch_plan import allocated_nodes, parse_endpoint, slurm_address
+from outrider.parsers.hostlist import expand
+from outrider.rank_environment import number_of
+
+#: First of the 1,000 ports that Slurm jobs take by their number. They follow the launcher's.
+SLURM_PORT: Final = 30400
+#: How many of a Slurm step's nodes may coordinate, one after another.
+SLURM_COORDINATORS: Final = 3
+_JOB: Final = "check-nodes"
+_SECONDS: Final = click.FloatRange(0, 86400, min_open=True)
+
+
+def _a_number(_context: click.Context, _parameter: click.Parameter, value: float) -> float:
+    if math.isnan(value):
+        raise click.BadParameter("nan is not a number.")
+    return value
+
+
+@click.command("check-nodes", context_settings={"show_default": True})
+@click.option("--nodes", metavar="HOSTLIST", help="All nodes. Default: those of the Slurm step.")
+@click.option("--nnodes", type=click.IntRange(1), help="Their number, if the names are not known.")
+@click.option("--node", help="Name of this node. Default: Slurm's, else the host name.")
+@click.option(
+    "--rdzv-endpoint",
+    metavar="HOST:PORT,..",
+    help="Nodes that may coordinate; the first that answers does. Default: from Slurm.",
+)
+@click.option("--gpus", type=click.IntRange(1, RAILS_MAX), help="GPUs to require and test a node.")
+@click.option("--cpu", "on_cpu", is_flag=True, help="Test CPUs and gloo instead of GPUs.")
+@click.option(
+    "--rails",
+    metavar="NIC,..",
+    help="Network devices to test, in the order of their GPUs. Default: NCCL's for each GPU.",
+)
+@click.option(
+    "--min-gpu-speed",
+    type=click.FloatRange(0, 1),
+    default=Criteria.gpu_share_min,
+    callback=_a_number,
+    help="Share of its peers' speed that a GPU must reach.",
+)
+@click.option(
+    "--min-link-speed",
+    type=click.FloatRange(0, 1),
+    default=Criteria.link_share_min,
+    callback=_a_number,
+    help="Share of its peers' bandwidth that a collective must reach.",
+)
+@click.option(
+    "--timeout", type=_SECONDS, default=60, callback=_a_number, help="Seconds for one test."
+)
+@click.option(
+    "--join-timeout",
+    type=_SECONDS,
+    default=120,
+    callback=_a_number,
+    help="Seconds after which a node that has not started is absent.",
+)
+@click.option(
+    "--secret-file",
+    envvar=SECRET_VARIABLE,
+    default=AUTO,
+    metavar="FILE|auto|none",
+    help="The secret that the nodes prove to each other; auto: from the snapshot or home folder.",
+)
+@config_option
+@click.option("--json", "wants_json", is_flag=True, help="Print the result as one JSON object.")
+def check_nodes(
+    *,
+    nodes: str | None,
+    nnodes: int | None,
+    node: str | None,
+    rdzv_endpoint: str | None,
+    gpus: int | None,
+    on_cpu: bool,
+    rails: str | None,
+    min_gpu_speed: float,
+    min_link_speed: float,
+    timeout: float,
+    join_timeout: float,
+    secret_file: str,
+    config: Path | None,
+    wants_json: bool,
+) -> int:
+    """Test the GPUs and links of idle nodes, and name the bad ones.
+
+    Run it once on each node, for example under srun, with the job's torch and NCCL settings. It
+    needs no site; with the `[fleet]` of a configuration it can name a switch.
+
+    The exit status is 0 if all nodes passed, 1 if not, and 2 if they could not be tested.
+    """
+    environment = os.environ
+    node = node or environment.get("SLURMD_NODENAME") or socket.gethostname()
+    names = _names(nodes, nnodes, environment)
+    if names and node not in names:
+        raise InputError(f"this node, {node}, is not among them; set --node", key="--nodes")
+    count = len(names) or nnodes or 1
+    if rdzv_endpoint and not names and nnodes is None:
+        raise InputError("needs --nodes or --nnodes", key="--rdzv-endpoint")
+    fleet = read_config(config).get(FleetSection).nodes if config else ()
+    settings = CheckSettings(
+        node=node,
+        names=names,
+        count=count,
+        endpoints=_endpoints(rdzv_endpoint, names, count, environment),
+        on_cpu=on_cpu,
+        join_seconds=join_timeout,
+        timeout_seconds=timeout,
+        criteria=Criteria(
+            gpus=gpus or 0,
+            nics=_nics(rails),
+            gpu_share_min=min_gpu_speed,
+            link_share_min=min_link_speed,
+            topology={entry.node: entry for entry in fleet},
+        ),
+    )
+    return _run(settings, _secrets(secret_file, count, environment), wants_json)
+
+
+def _run(settings: CheckSettings, secrets: JobSecrets | None, wants_json: bool) -> int:
+    if importlib.util.find_spec("torch") is None:
+        raise OutriderError(f"check-nodes needs the job's torch, which {sys.executable} lacks")
+    from outrider.check_nodes.roles import run_check
+
+    columns = (TextColumn("{task.description}"), BarColumn(), MofNCompleteColumn())
+    with progress_bar(*columns, TimeElapsedColumn(), disable=not sys.stderr.isatty()) as bar:
+        task = bar.add_task("checking nodes", total=settings.count)
+
+        def show(title: str, done: int, total: int) -> None:
+            bar.update(task, description=title, completed=done, total=total)
+
+        result = asyncio.run(run_check(settings, secrets, show))
+    if isinstance(result, End):
+        if result.status == 2:
+            raise OutriderError(result.text)
+        if result.text and "SLURM_STEP_ID" not in os.environ:  # srun joins the output of all nodes
+            click.echo(f"outrider: {result.text}", err=True)
+        return result.status
+    click.echo(as_json(result) if wants_json else as_text(result))
+    return int(not result.has_passed)
+
+
+def _names(given: str | None, count: int | None, environment: Mapping[str, str]) -> tuple[str, ...]:
+    tasks = environment.get("SLURM_STEP_TASKS_PER_NODE") or "1"  # such as 8(x2),4
+    if any(number.partition("(")[0] != "1" for number in tasks.split(",")):
+        raise InputError("srun must start one check a node: add --ntasks-per-node=1")
+    if given is None and count != 1 and allocated_nodes(environment) > 1:
+        given = environment.get("SLURM_STEP_NODELIST")
+    if given is None:
+        return ()
+    try:
+        names = tuple(dict.fromkeys(expand(given)))
+    except ValueError as error:
+        raise InputError(str(error), key="--nodes") from None
+    if not names:
+        raise InputError("names no node", key="--nodes")
+    if count not in (None, len(names)):
+        raise InputError(f"is {count}, but the list of nodes has {len(names)}", key="--nnodes")
+    return names
+
+
+def _endpoints(
+    given: str | None, names: tuple[str, ...], count: int, environment: Mapping[str, str]
+) -> tuple[tuple[str, int], ...]:
+    if count == 1:
+        return (("127.0.0.1", 0),)
+    if given:
+        return tuple(parse_endpoint(text, "--rdzv-endpoint") for text in given.split(","))
+    if (job := number_of(environment, "SLURM_JOB_ID")) is None or not names:
+        raise InputError(
+            "is needed for several nodes outside Slurm: HOST:PORT of the first one",
+            key="--rdzv-endpoint",
+        )
+    port = SLURM_PORT + job % 1000
+    return tuple((slurm_address(name), port) for name in names[:SLURM_COORDINATORS])
+
+
+def _nics(given: str | None) -> tuple[str, ...]:
+    nics = () if given is None else tuple(name.strip() for name in given.split(","))
+    if not all(nics) or len(set(nics)) < len(nics) or len(nics) > RAILS_MAX:
+        raise InputError(f"{given!r} is not a list of 1 to {RAILS_MAX} devices", key="--rails")
+    return nics
+
+
+def _secrets(setting: str, count: int, environment: Mapping[str, str]) -> JobSecrets | None:
+    if setting == NONE:
+        return None
+    if setting and setting != AUTO:
+        values = tuple(map(bytes.fromhex, read_secrets(Path(setting))))
+    elif count == 1:
+        values = (os.urandom(32),)
+    else:
+        snapshots = environment.get("OUTRIDER_SNAPSHOTS", "")
+        return JobSecrets(_JOB, default_sources(_JOB, snapshots, agent=""))
+    return JobSecrets(_JOB, {setting: lambda: values})

@@ -1,0 +1,52 @@
+"""The lines between the coordinator of a check and its nodes. None grows with the cluster."""
+
+from typing import Final
+
+import msgspec
+from msgspec import Struct
+
+from outrider.check_nodes.records import Outcome, Work
+from outrider.launcher.channel import Channel
+from outrider.launcher.handshake import AuthenticationError
+
+#: What a connection raises when its peer is gone, silent, foreign or of another format.
+LINK_ERRORS: Final = (OSError, ValueError, AuthenticationError, msgspec.DecodeError)
+#: What a node may take beyond a test's time-out to end its workers and answer, seconds.
+GRACE_SECONDS: Final = 5.0
+#: Ports that each node reserves; so also the largest number of rails.
+RAILS_MAX: Final = 32
+
+
+class Join(Struct, frozen=True, tag=True):
+    """A node's first line, with the ports at which the ranks of its collectives meet."""
+
+    node: str
+    ports: tuple[int, ...]
+
+
+class Task(Struct, frozen=True, tag=True):
+    """A node's part of a step: each piece of work, with the address at which its ranks meet.
+
+    Nodes without work get an empty one, which shows that the coordinator is alive.
+    """
+
+    work: tuple[tuple[Work, tuple[str, int] | None], ...]
+    timeout_seconds: float
+
+
+class Done(Struct, frozen=True, tag=True):
+    """The outcomes of a task, in its order."""
+
+    outcomes: tuple[Outcome, ...]
+
+
+class End(Struct, frozen=True, tag=True):
+    """The exit status of the check, and a line for the node's log."""
+
+    status: int
+    text: str
+
+
+def send(channel: Channel, message: Join | Task | Done | End) -> None:
+    """Send a message."""
+    channel.send(msgspec.json.encode(message) + b"\n")

@@ -1,0 +1,62 @@
+"""A verdict as text and as JSON."""
+
+from collections import defaultdict
+from typing import Final
+
+import msgspec
+
+from outrider.check_nodes.records import Finding, Verdict
+from outrider.cli.plurals import counted
+from outrider.parsers.hostlist import compress
+
+JSON_FORMAT: Final = 1
+#: Reasons in the line of one node. JSON has all.
+REASONS_MAX: Final = 3
+
+
+def summary(verdict: Verdict) -> str:
+    """Return the result in one sentence."""
+    total = counted(len(verdict.nodes) + verdict.unnamed_absent, "node")
+    rounds = counted(verdict.rounds, "round")
+    if verdict.has_passed:
+        return f"Passed: {total}, {rounds}."
+    bad = set(verdict.excluded)
+    undecided = {node for finding in verdict.findings for node in finding.nodes} - bad
+    counts = {"failed": len(bad), "undecided": len(undecided), "absent": verdict.unnamed_absent}
+    parts = ", ".join(f"{count} {word}" for word, count in counts.items() if count)
+    return f"FAILED: {parts} of {total}, {rounds}."
+
+
+def as_text(verdict: Verdict) -> str:
+    """Return a line for each bad node or switch, the summary, and the list to exclude."""
+    reasons: dict[str, list[str]] = defaultdict(list)
+    for finding in verdict.findings:
+        reasons[_subject(finding)].append(finding.reason)
+    lines = []
+    for subject, texts in sorted(reasons.items()):
+        more = [f"{len(texts) - REASONS_MAX} more"] if len(texts) > REASONS_MAX else []
+        lines.append(f"{subject}: {'; '.join(texts[:REASONS_MAX] + more)}")
+    if verdict.unnamed_absent:
+        absent = counted(verdict.unnamed_absent, "node")
+        lines.append(f"{absent} did not join; these did: {compress(verdict.nodes)}")
+    lines += [*verdict.notes, summary(verdict)]
+    if verdict.excluded:
+        lines.append(f"--exclude={compress(verdict.excluded)}")
+    return "\n".join(lines)
+
+
+def as_json(verdict: Verdict) -> str:
+    """Return the verdict as one JSON object."""
+    head = {
+        "format": JSON_FORMAT,
+        "passed": verdict.has_passed,
+        "exclude": compress(verdict.excluded),
+    }
+    return msgspec.json.encode(head | msgspec.structs.asdict(verdict)).decode()
+
+
+def _subject(finding: Finding) -> str:
+    nodes = compress(finding.nodes)
+    if finding.culprit == "undecided":
+        return f"cannot decide {'between' if len(finding.nodes) > 1 else 'about'} {nodes}"
+    return f"switch {finding.switch} ({nodes})" if finding.culprit == "switch" else nodes

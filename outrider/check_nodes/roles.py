@@ -1,0 +1,61 @@
+"""Which node coordinates a check, and which one does if that is absent or hangs."""
+
+import asyncio
+import contextlib
+
+from outrider.check_nodes.coordinator import Coordinator, OnProgress
+from outrider.check_nodes.member import CoordinatorLostError, take_part
+from outrider.check_nodes.messages import GRACE_SECONDS, End
+from outrider.check_nodes.output import summary
+from outrider.check_nodes.records import Verdict
+from outrider.check_nodes.settings import CheckSettings
+from outrider.errors import OutriderError
+from outrider.launcher.job_secrets import JobSecrets
+from outrider.launcher.launch_plan import is_own_address, is_own_name
+
+
+async def run_check(
+    settings: CheckSettings, secrets: JobSecrets | None, on_progress: OnProgress
+) -> Verdict | End:
+    """Take part in a check. Return the verdict if this node has coordinated it.
+
+    Raises:
+        OutriderError: there is no verdict.
+    """
+    if secrets is not None:
+        await secrets.load(GRACE_SECONDS)
+    problems = []
+    for host, port in settings.endpoints:
+        coordinator = Coordinator(settings, secrets, on_progress)
+        server = None
+        if is_own_name(host) or is_own_address(host):
+            with contextlib.suppress(OSError):  # another node on this host was first
+                server = await coordinator.listen(host, port)
+        if server is not None:
+            own_host = "localhost" if is_own_name(host) else host
+            own_port = port or server.sockets[0].getsockname()[1]
+            own = asyncio.create_task(take_part((own_host, own_port), settings, secrets))
+            with contextlib.closing(server):
+                return await _coordinate(coordinator, own, settings.node)
+        try:
+            return await take_part((host, port), settings, secrets)
+        except CoordinatorLostError as error:
+            problems.append(f"{host}:{port}: {error}")
+    raise OutriderError(f"{settings.node} has no coordinator ({'; '.join(problems)})")
+
+
+async def _coordinate(coordinator: Coordinator, own: "asyncio.Task[End]", node: str) -> Verdict:
+    end = End(2, f"the check was interrupted on {node}")
+    try:
+        verdict = await coordinator.conduct()
+    except OutriderError as error:
+        end = End(2, str(error))
+        raise
+    else:
+        has_passed = verdict.has_passed
+        end = End(int(not has_passed), "" if has_passed else f"{summary(verdict)} See {node}.")
+        return verdict
+    finally:
+        await coordinator.dismiss(end)
+        own.cancel()
+        await asyncio.gather(own, return_exceptions=True)

@@ -1,0 +1,27 @@
+"""The settings of one node in a check."""
+
+from dataclasses import dataclass
+
+from outrider.check_nodes.procedure import Criteria
+
+
+@dataclass(frozen=True, kw_only=True)
+class CheckSettings:
+    """What the command line and the scheduler say.
+
+    Attributes:
+        node: this node's name.
+        names: of all nodes; empty: only their `count` is known.
+        endpoints: of the nodes that may coordinate. The first that answers does.
+        join_seconds: how long nodes wait for each other.
+        timeout_seconds: how long one test may take.
+    """
+
+    node: str
+    names: tuple[str, ...]
+    count: int
+    endpoints: tuple[tuple[str, int], ...]
+    on_cpu: bool
+    join_seconds: float
+    timeout_seconds: float
+    criteria: Criteria

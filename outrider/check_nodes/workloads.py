@@ -1,0 +1,145 @@
+"""The tests themselves. Each runs in a process of its own, which ends after it."""
+
+import contextlib
+import os
+import re
+import time
+from collections.abc import Callable
+from datetime import timedelta
+from pathlib import Path
+from typing import Any, Final, NamedTuple
+
+import torch
+import torch.distributed as dist
+
+from outrider.check_nodes.records import Inventory, Outcome, Reduce
+
+#: Runs of each test. All are checked and the fastest counts, because noise only ever adds time.
+REPETITIONS: Final = 20
+_RDMA_DEVICES: Final = Path("/sys/class/infiniband")
+_DRIVER_VERSIONS: Final = (Path("/sys/module/nvidia/version"), Path("/sys/module/amdgpu/version"))
+
+
+class _Load(NamedTuple):
+    matrix_rows: int
+    matrix_type: Any
+    reduced_elements: int
+
+
+#: Half precision uses the tensor cores. It holds integers up to 2,048 exactly, which is 34 standard
+#: deviations of an element of the product.
+_GPU_LOAD: Final = _Load(8192, torch.float16, 1 << 26)
+_SMALL_LOAD: Final = _Load(256, torch.float32, 1 << 17)
+
+
+def describe(on_cpu: bool, cpu_devices: int) -> Outcome:
+    """Return this node's inventory."""
+    facts = {"torch": str(torch.__version__), "RDMA ports": active_ports(_RDMA_DEVICES)}
+    for path in _DRIVER_VERSIONS:
+        with contextlib.suppress(OSError):
+            facts["driver"] = path.read_text().strip()
+    if on_cpu:
+        gpus = ["cpu"] * cpu_devices
+    elif torch.cuda.is_available():
+        gpus = [torch.cuda.get_device_name(gpu) for gpu in range(torch.cuda.device_count())]
+        facts["NCCL"] = ".".join(map(str, torch.cuda.nccl.version()))
+    elif torch.accelerator.is_available():
+        gpus = [torch.accelerator.current_accelerator().type] * torch.accelerator.device_count()
+    else:
+        gpus = []
+    return Outcome(inventory=Inventory(tuple(gpus), facts))
+
+
+def active_ports(devices: Path) -> str:
+    """Return how many RDMA ports are active at each rate. Their names differ among equal nodes."""
+    rates = []
+    for port in devices.glob("*/ports/*"):
+        with contextlib.suppress(OSError):
+            if re.search(r"\bACTIVE\b", (port / "state").read_text()):
+                rates.append((port / "rate").read_text().partition("(")[0].strip())
+    return " + ".join(f"{rates.count(rate)} x {rate}" for rate in sorted(set(rates))) or "none"
+
+
+def multiply(gpu: int, on_cpu: bool) -> Outcome:
+    """Multiply matrices of small integers, whose product is exact in any order of summation."""
+    device, load = _open(gpu, on_cpu)
+    rows = load.matrix_rows
+    generator = torch.Generator().manual_seed(0)
+    left, right = torch.randint(-1, 2, (2, rows, rows), generator=generator, dtype=torch.int8)
+    # Freivalds' check: the host verifies the product in quadratic time.
+    weights = torch.randint(1, 1 << 16, (rows,), generator=generator).double()
+    expected = _times_vector(left, _times_vector(right, weights))
+    factors = [matrix.to(load.matrix_type).to(device) for matrix in (left, right)]
+    first = torch.mm(*factors)
+    is_right = torch.equal(_times_vector(first.cpu(), weights), expected)
+    best_seconds = float("inf")
+    for _ in range(REPETITIONS):
+        product, seconds = _timed(device, torch.mm, *factors)
+        best_seconds = min(best_seconds, seconds)
+        is_right &= bool((product == first).all().item())
+    return Outcome(2 * rows**3 / best_seconds) if is_right else Outcome(failure="wrong result")
+
+
+def reduce(work: Reduce, meeting: tuple[str, int], on_cpu: bool, timeout_seconds: float) -> Outcome:
+    """Sum a known pattern over all ranks. The speed is the bus bandwidth, as in nccl-tests."""
+    if work.nic:
+        _choose_nic(work.nic)
+    device, load = _open(work.gpu, on_cpu)
+    timeout = timedelta(seconds=timeout_seconds)
+    store = dist.TCPStore(*meeting, work.ranks, is_master=work.rank == 0, timeout=timeout)
+    backend = dist.Backend.default_device_backend_map[device.type]
+    dist.init_process_group(
+        backend, store=store, rank=work.rank, world_size=work.ranks, timeout=timeout
+    )
+    pattern = (torch.arange(load.reduced_elements, dtype=torch.int32) % 8191).float().to(device)
+    is_right = True
+    best_seconds = float("inf")
+    for repetition in range(REPETITIONS):
+        values = (pattern + repetition) * (work.rank + 1)
+        best_seconds = min(best_seconds, _timed(device, dist.all_reduce, values)[1])
+        expected = (pattern + repetition) * (work.ranks * (work.ranks + 1) // 2)
+        is_right &= bool((values == expected).all().item())
+    _leave_together(store, work)
+    moved_bytes = 4 * load.reduced_elements * 2 * (work.ranks - 1) / work.ranks
+    return Outcome(moved_bytes / best_seconds) if is_right else Outcome(failure="wrong result")
+
+
+def _open(gpu: int, on_cpu: bool) -> tuple[Any, _Load]:
+    torch.set_num_threads(1)
+    if on_cpu:
+        return torch.device("cpu"), _SMALL_LOAD
+    torch.accelerator.set_device_index(gpu)
+    device = torch.device(torch.accelerator.current_accelerator().type, gpu)
+    return device, _GPU_LOAD if device.type == "cuda" else _SMALL_LOAD
+
+
+def _choose_nic(nic: str) -> None:
+    if (_RDMA_DEVICES / nic.partition(":")[0]).exists():
+        os.environ["NCCL_IB_HCA"] = f"={nic}"  # without "=", mlx5_1 also matches mlx5_10
+    else:
+        os.environ.update(NCCL_SOCKET_IFNAME=f"={nic}", NCCL_NET="Socket", GLOO_SOCKET_IFNAME=nic)
+
+
+def _times_vector(matrix: Any, vector: Any) -> Any:
+    return torch.cat([rows.double().mv(vector) for rows in matrix.split(512)])
+
+
+def _timed(device: Any, operation: Callable[..., Any], *operands: Any) -> tuple[Any, float]:
+    """Return the result, and the seconds until the device had finished it."""
+
+    def wait() -> None:
+        if device.type != "cpu":
+            torch.accelerator.synchronize()
+
+    wait()
+    began = time.perf_counter()
+    result = operation(*operands)
+    wait()
+    return result, time.perf_counter() - began
+
+
+def _leave_together(store: Any, work: Reduce) -> None:
+    """Wait for all ranks: the exit of one would break the last collective of the others."""
+    store.set(f"done/{work.rank}", "")
+    with contextlib.suppress(RuntimeError):  # the store ends with rank 0, which has seen all keys
+        store.wait([f"done/{rank}" for rank in range(work.ranks)])

@@ -1,0 +1,105 @@
+"""`outrider check-nodes` with real processes. Speeds are not judged: they are the machine's."""
+
+import asyncio
+import json
+import os
+import signal
+import subprocess
+import sys
+
+import pytest
+
+from outrider.cli.shell import main
+
+ANY_SPEED = ["--min-gpu-speed=0", "--min-link-speed=0"]
+
+
+def run(*arguments):
+    command = [sys.executable, "-m", *arguments]
+    return subprocess.run(command, capture_output=True, text=True, timeout=300)
+
+
+def on_nodes(*arguments):
+    if subprocess.run(["unshare", "--net", "true"], capture_output=True).returncode:
+        pytest.skip("no right to make a namespace")
+    return run("drills.harness.checked_nodes", *arguments, *ANY_SPEED, "--json")
+
+
+@pytest.mark.parametrize(
+    ("arguments", "text"),
+    [
+        (["--nodes=n[0-"], "--nodes: "),
+        (["--nodes=a,b", "--node=c"], "this node, c, is not among them"),
+        (["--nodes=a,b", "--node=a", "--nnodes=3"], "--nnodes: is 3"),
+        (["--nnodes=2"], "--rdzv-endpoint: is needed"),
+        (["--rdzv-endpoint=127.0.0.1:1"], "needs --nodes or --nnodes"),
+        (["--rails=ib0,,ib1"], "--rails: "),
+        (["--timeout=nan"], "nan is not a number"),
+        (["--secret-file=no-such-file"], "no-such-file"),
+    ],
+)
+def test_bad_input_gets_one_line(arguments, text, capsys):
+    with pytest.raises(SystemExit, match=r"^2$"):
+        main(["check-nodes", *arguments])
+    (line,) = capsys.readouterr().err.splitlines()
+    assert text in line
+
+
+@pytest.mark.real
+def test_missing_gpus_get_one_line(monkeypatch):
+    monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "")
+    done = run("outrider.cli.shell", "check-nodes", "--node=n0")
+    assert (done.returncode, done.stdout) == (2, "")
+    assert done.stderr == "outrider: no node can be tested; n0: torch finds no GPU\n"
+
+
+@pytest.mark.real
+def test_a_wrong_result_is_found_and_the_other_nodes_pass():
+    done = on_nodes("--nodes=3", "--fault=n1=wrong-result", "--", "--gpus=2")
+    result = json.loads(done.stdout)
+    assert (done.returncode, result["exclude"]) == (1, "n1")
+    assert [finding["reason"] for finding in result["findings"]] == [
+        f"matrix product on GPU {gpu}: wrong result" for gpu in range(2)
+    ]
+
+
+@pytest.mark.real
+def test_the_second_node_coordinates_if_the_first_is_absent():
+    done = on_nodes("--nodes=3", "--fault=n0=absent", "--", "--gpus=1", "--join-timeout=5")
+    (finding,) = json.loads(done.stdout)["findings"]
+    assert (done.returncode, finding["nodes"], finding["reason"]) == (1, ["n0"], "did not join")
+
+
+@pytest.mark.real
+def test_a_node_that_reaches_no_majority_blames_nobody():
+    done = on_nodes("--nodes=2", "--fault=n1=absent", "--", "--join-timeout=1")
+    assert (done.returncode, done.stdout) == (2, "")
+    assert done.stderr.startswith("outrider: no verdict: only ")
+
+
+@pytest.mark.real
+@pytest.mark.parametrize(
+    ("test", "seconds", "failure"),
+    [
+        (signal.pause, 0.1, "no result within 0.1 s"),
+        (lambda: os.kill(os.getpid(), signal.SIGKILL), 300, "the test's process ended: Killed"),
+        (lambda: 1 // 0, 300, "ZeroDivisionError: "),
+    ],
+)
+@pytest.mark.filterwarnings("ignore:.*multi-threaded.*fork:DeprecationWarning")
+def test_a_hang_a_crash_and_an_error_of_a_worker_are_results(test, seconds, failure):
+    from outrider.check_nodes.workers import run_in_worker
+
+    assert asyncio.run(run_in_worker(test, seconds)).failure.startswith(failure)
+
+
+def test_only_active_rdma_ports_count(tmp_path):
+    from outrider.check_nodes.workloads import active_ports
+
+    ports = [("4: ACTIVE", 400), ("4: ACTIVE", 400), ("4: ACTIVE", 200), ("1: DOWN", 10)]
+    for index, (state, rate) in enumerate(ports):
+        port = tmp_path / f"mlx5_{index}/ports/1"
+        port.mkdir(parents=True)
+        (port / "state").write_text(f"{state}\n")
+        (port / "rate").write_text(f"{rate} Gb/sec (4X NDR)\n")
+    assert active_ports(tmp_path) == "1 x 200 Gb/sec + 2 x 400 Gb/sec"
