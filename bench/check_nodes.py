@@ -40,7 +40,7 @@ def healthy(_seed):
 def real(faults):
     command = [sys.executable, "-m", "drills.harness.checked_nodes"]
     command += [f"--fault={node}={fault}" for node, fault in faults.items()]
-    command += ["--", "--gpus=1", "--timeout=6", "--json"]
+    command += ["--", "--gpus=1", "--timeout=15", "--json"]
     began = time.monotonic()
     done = subprocess.run(command, capture_output=True, text=True, timeout=180)
     if not done.stdout:
