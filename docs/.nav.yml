@@ -24,6 +24,7 @@ nav:
       - Operate:
           - how-to/console.md
           - how-to/report.md
+          - how-to/check-nodes.md
           - how-to/repair.md
           - how-to/verdict.md
           - how-to/troubleshooting.md
