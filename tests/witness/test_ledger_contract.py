@@ -458,3 +458,13 @@ async def test_only_nodes_with_new_orders_are_woken(pair: tuple[Ledger, Ledger])
     place, nodes = await second.new_orders(place)
     assert nodes == {"n2"}
     assert await second.new_orders(place) == (place, set())
+
+
+async def test_a_leader_whose_lease_has_expired_cannot_commit(pair: tuple[Ledger, Ledger]) -> None:
+    first, second = pair
+    lease = await first.acquire("leader", "w1")
+    assert lease is not None
+    while await second.holder("leader") is not None:
+        await asyncio.sleep(0.1)
+    with pytest.raises(ConflictError):
+        await first.commit(Commit(term=lease.term, fence_before=0, fence=1), "w1")

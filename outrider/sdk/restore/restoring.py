@@ -207,18 +207,8 @@ class StateFinder(contextlib.ExitStack):
 
     def _agree(self, newest: Callable[[int], SavedState | None], limit: int) -> SavedState | None:
         """Lower the limit until `newest` finds the same step on all ranks."""
-        world = self._identity.world
-        while True:
-            try:
-                own = newest(limit) if self._facts is not None else None
-            except RestoreError:
-                extremes(_REFUSED, world)  # the other ranks wait for this one's answer
-                raise
-            limit, largest = extremes(-1 if own is None else own.step, world)
-            if limit == _REFUSED:
-                raise RestoreError("another rank cannot load the snapshot: its log says why")
-            if limit == largest:
-                return own
+        look = newest if self._facts is not None else lambda _: None
+        return agree_on_step(look, limit, lambda step: extremes(step, self._identity.world))
 
     def _copies_of(self, steps: range) -> Iterator[SavedState]:
         """Yield this slot's copies of these steps: those at hand, then those that nodes keep."""
@@ -364,6 +354,30 @@ class StateFinder(contextlib.ExitStack):
                     self._skip(step, str(damage))
         except (ArchiveError, OSError) as error:
             raise RestoreError(f"there is no snapshot here, and no access to {error}") from None
+
+
+def agree_on_step(
+    newest: Callable[[int], SavedState | None],
+    limit: int,
+    of_all_ranks: Callable[[int], tuple[int, int]],
+) -> SavedState | None:
+    """Return this rank's state of the newest step up to `limit` that every rank has.
+
+    Args:
+        newest: returns this rank's newest state up to a step.
+        of_all_ranks: returns the lowest and the highest of the values that the ranks give it.
+    """
+    while True:
+        try:
+            own = newest(limit)
+        except RestoreError:
+            of_all_ranks(_REFUSED)  # the other ranks wait for this one's answer
+            raise
+        limit, largest = of_all_ranks(-1 if own is None else own.step)
+        if limit == _REFUSED:
+            raise RestoreError("another rank cannot load the snapshot: its log says why")
+        if limit == largest:
+            return own
 
 
 def _share_of(snapshot: SnapshotSet, identity: RankIdentity) -> range:
