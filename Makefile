@@ -96,6 +96,20 @@ chart: env
 	$(BIN)/outrider generate rules out/rules
 	cp out/rules/outrider.rules.yml deploy/helm/outrider/files/
 
+# Write the generated files that are committed, except the dashboards (grafana) and the decisions (record).
+.PHONY: generate check-generated
+generate: chart
+	$(BIN)/outrider generate reference docs/reference
+	$(BIN)/outrider generate runbooks docs/runbooks
+	$(BIN)/python -c 'from alerts.webhook_schema import schema_text; print(schema_text(), end="")' \
+	  > docs/reference/webhooks.schema.json
+
+# Find those that are stale, in seconds.
+check-generated: env-dev
+	$(BIN)/python -m pytest -q tests/docs/test_pages.py tests/catalogue/test_catalogue.py \
+	  tests/alerts/test_outbox_commands.py::test_published_schema_is_current \
+	  tests/deploy/test_chart.py::test_prometheus_rules_of_the_chart_are_the_generated_ones
+
 # Everything but PyTorch, which only the drill and training scripts need.
 tools: $(VENV)/.tools
 env: $(VENV)/.drills
