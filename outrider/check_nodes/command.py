@@ -11,11 +11,13 @@ from pathlib import Path
 from typing import Final
 
 import click
+import msgspec
 from rich.progress import BarColumn, MofNCompleteColumn, TextColumn, TimeElapsedColumn
 
 from outrider.check_nodes.messages import RAILS_MAX, End
-from outrider.check_nodes.output import as_json, as_text
+from outrider.check_nodes.output import as_json, as_text, node_results
 from outrider.check_nodes.procedure import Criteria
+from outrider.check_nodes.records import Verdict
 from outrider.check_nodes.settings import CheckSettings
 from outrider.cli.options import config_option
 from outrider.cli.terminal import progress_bar
@@ -24,12 +26,13 @@ from outrider.config.security import read_secrets
 from outrider.config.site import read_config
 from outrider.errors import InputError, OutriderError
 from outrider.launcher.job_secrets import AUTO, NONE, SECRET_VARIABLE, JobSecrets, default_sources
-from outrider.launcher.launch_plan import allocated_nodes, parse_endpoint, slurm_address
+from outrider.launcher.launch_plan import PORT, allocated_nodes, parse_endpoint, slurm_address
+from outrider.launcher.preflight import PORT_OFFSET, NodeResult
 from outrider.parsers.hostlist import expand
 from outrider.rank_environment import number_of
 
-#: First of the 1,000 ports that Slurm jobs take by their number. They follow the launcher's.
-SLURM_PORT: Final = 30400
+#: First of the 1,000 ports that Slurm jobs take by their number.
+SLURM_PORT: Final = PORT + PORT_OFFSET
 #: How many of a Slurm step's nodes may coordinate, one after another.
 SLURM_COORDINATORS: Final = 3
 _JOB: Final = "check-nodes"
@@ -91,6 +94,7 @@ def _a_number(_context: click.Context, _parameter: click.Parameter, value: float
 )
 @config_option
 @click.option("--json", "wants_json", is_flag=True, help="Print the result as one JSON object.")
+@click.option("--for-launcher", is_flag=True, hidden=True)
 def check_nodes(
     *,
     nodes: str | None,
@@ -107,6 +111,7 @@ def check_nodes(
     secret_file: str,
     config: Path | None,
     wants_json: bool,
+    for_launcher: bool,
 ) -> int:
     """Test the GPUs and links of idle nodes, and name the bad ones.
 
@@ -140,12 +145,28 @@ def check_nodes(
             topology={entry.node: entry for entry in fleet},
         ),
     )
-    return _run(settings, _secrets(secret_file, count, environment), wants_json)
-
-
-def _run(settings: CheckSettings, secrets: JobSecrets | None, wants_json: bool) -> int:
+    secrets = _secrets(secret_file, count, environment)
     if importlib.util.find_spec("torch") is None:
         raise OutriderError(f"check-nodes needs the job's torch, which {sys.executable} lacks")
+    try:
+        result = _run(settings, secrets)
+    except OutriderError as error:
+        result = End(2, str(error))
+    if isinstance(result, End):
+        end = result
+        # srun joins the output of all nodes, and the coordinator has printed the verdict.
+        if end.status == 2 or (end.text and "SLURM_STEP_ID" not in environment):
+            click.echo(f"outrider: {end.text}", err=True)
+    else:
+        own = node_results(result).get(node, NodeResult("unknown"))
+        end = End(int(not result.has_passed), "", own)
+        click.echo(as_json(result) if wants_json else as_text(result), err=for_launcher)
+    if for_launcher:
+        click.echo(msgspec.json.encode(end.own).decode())
+    return end.status
+
+
+def _run(settings: CheckSettings, secrets: JobSecrets | None) -> Verdict | End:
     from outrider.check_nodes.roles import run_check
 
     columns = (TextColumn("{task.description}"), BarColumn(), MofNCompleteColumn())
@@ -155,15 +176,7 @@ def _run(settings: CheckSettings, secrets: JobSecrets | None, wants_json: bool) 
         def show(title: str, done: int, total: int) -> None:
             bar.update(task, description=title, completed=done, total=total)
 
-        result = asyncio.run(run_check(settings, secrets, show))
-    if isinstance(result, End):
-        if result.status == 2:
-            raise OutriderError(result.text)
-        if result.text and "SLURM_STEP_ID" not in os.environ:  # srun joins the output of all nodes
-            click.echo(f"outrider: {result.text}", err=True)
-        return result.status
-    click.echo(as_json(result) if wants_json else as_text(result))
-    return int(not result.has_passed)
+        return asyncio.run(run_check(settings, secrets, show))
 
 
 def _names(given: str | None, count: int | None, environment: Mapping[str, str]) -> tuple[str, ...]:

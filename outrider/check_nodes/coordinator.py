@@ -86,11 +86,11 @@ class Coordinator:
             verdict: Verdict = end.value
         return msgspec.structs.replace(verdict, unnamed_absent=settings.count - len(verdict.nodes))
 
-    async def dismiss(self, end: End) -> None:
-        """Send the result to all nodes, and disconnect."""
+    async def dismiss(self, end_of: Callable[[str], End]) -> None:
+        """Send each node its result, and disconnect."""
         channels = [member.channel for member in self._members.values()]
-        for channel in channels:
-            send(channel, end)
+        for node, member in self._members.items():
+            send(member.channel, end_of(node))
         await asyncio.gather(*(channel.flush(GRACE_SECONDS) for channel in channels))
         for channel in channels:
             channel.close()

@@ -8,6 +8,7 @@ from msgspec import Struct
 from outrider.check_nodes.records import Outcome, Work
 from outrider.launcher.channel import Channel
 from outrider.launcher.handshake import AuthenticationError
+from outrider.launcher.preflight import NodeResult
 
 #: What a connection raises when its peer is gone, silent, foreign or of another format.
 LINK_ERRORS: Final = (OSError, ValueError, AuthenticationError, msgspec.DecodeError)
@@ -41,10 +42,11 @@ class Done(Struct, frozen=True, tag=True):
 
 
 class End(Struct, frozen=True, tag=True):
-    """The exit status of the check, and a line for the node's log."""
+    """The exit status of the check, a line for the node's log, and the node's own result."""
 
     status: int
     text: str
+    own: NodeResult = NodeResult("unknown")
 
 
 def send(channel: Channel, message: Join | Task | Done | End) -> None:

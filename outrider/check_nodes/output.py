@@ -1,4 +1,4 @@
-"""A verdict as text and as JSON."""
+"""A verdict as text, as JSON, and for launchers."""
 
 from collections import defaultdict
 from typing import Final
@@ -7,6 +7,8 @@ import msgspec
 
 from outrider.check_nodes.records import Finding, Verdict
 from outrider.cli.plurals import counted
+from outrider.launcher.messages import Preflight
+from outrider.launcher.preflight import NodeResult
 from outrider.parsers.hostlist import compress
 
 JSON_FORMAT: Final = 1
@@ -53,6 +55,19 @@ def as_json(verdict: Verdict) -> str:
         "exclude": compress(verdict.excluded),
     }
     return msgspec.json.encode(head | msgspec.structs.asdict(verdict)).decode()
+
+
+def node_results(verdict: Verdict) -> dict[str, NodeResult]:
+    """Return what the launcher of each node is told. A node that was only late has not failed."""
+    results: dict[str, Preflight] = dict.fromkeys(verdict.nodes, "passed")
+    failed: set[str] = set()
+    for finding in verdict.findings:
+        results.update(dict.fromkeys(finding.nodes, "unknown"))
+        if finding.culprit != "undecided" and finding.test != "presence":
+            failed.update(finding.nodes)
+    results.update(dict.fromkeys(failed, "failed"))
+    left = len(results) + verdict.unnamed_absent - len(failed)
+    return {node: NodeResult(result, left) for node, result in results.items()}
 
 
 def _subject(finding: Finding) -> str:

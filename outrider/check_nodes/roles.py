@@ -6,7 +6,7 @@ import contextlib
 from outrider.check_nodes.coordinator import Coordinator, OnProgress
 from outrider.check_nodes.member import CoordinatorLostError, take_part
 from outrider.check_nodes.messages import GRACE_SECONDS, End
-from outrider.check_nodes.output import summary
+from outrider.check_nodes.output import node_results, summary
 from outrider.check_nodes.records import Verdict
 from outrider.check_nodes.settings import CheckSettings
 from outrider.errors import OutriderError
@@ -45,17 +45,18 @@ async def run_check(
 
 
 async def _coordinate(coordinator: Coordinator, own: "asyncio.Task[End]", node: str) -> Verdict:
-    end = End(2, f"the check was interrupted on {node}")
     try:
         verdict = await coordinator.conduct()
     except OutriderError as error:
-        end = End(2, str(error))
+        failure = End(2, str(error))
+        await coordinator.dismiss(lambda _: failure)
         raise
     else:
-        has_passed = verdict.has_passed
-        end = End(int(not has_passed), "" if has_passed else f"{summary(verdict)} See {node}.")
+        status = int(not verdict.has_passed)
+        text = f"{summary(verdict)} See {node}." if status else ""
+        results = node_results(verdict)
+        await coordinator.dismiss(lambda name: End(status, text, results[name]))
         return verdict
     finally:
-        await coordinator.dismiss(end)
         own.cancel()
         await asyncio.gather(own, return_exceptions=True)

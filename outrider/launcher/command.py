@@ -170,6 +170,8 @@ class Arguments(TypedDict):
     nproc_per_node: str
     spares: int
     request_spare: str
+    preflight: bool
+    preflight_options: str
     join: str
     batch_host: str | None
     max_restarts: int | None
@@ -212,6 +214,13 @@ class Arguments(TypedDict):
     default="",
     metavar="COMMAND",
     help="Asks for a new spare when one is used, such as `sbatch -N1`: it gets a script to run.",
+)
+@_option("--preflight", is_flag=True, help="Test the nodes first; spares replace those that fail.")
+@_option(
+    "--preflight-options",
+    default="",
+    metavar="OPTIONS",
+    help="With --preflight: options of `outrider check-nodes`, such as '--rails mlx5_0,mlx5_1'.",
 )
 @_option("--join", default="", hidden=True)
 @_option("--batch-host", hidden=True)
@@ -290,6 +299,13 @@ def run(**given: Any) -> int:
     for name in RANK_VARIABLES:
         os.environ.pop(name, None)
     options = make_options(cast(Arguments, given), environment)
+    if given["preflight"]:
+        from outrider.launcher.coordinator import NO_NODE
+        from outrider.launcher.preflight import run_preflight
+
+        if (result := run_preflight(options, given["spares"], environment, say)) is None:
+            return NO_NODE
+        options = replace(options, preflight=result)
     if not given["watch"] or _listens(options.agent):
         return _run(options, say)
     if options.plan.nodes_max > 1 or given["spares"]:
@@ -355,10 +371,10 @@ def make_options(given: Arguments, environment: dict[str, str]) -> "LaunchOption
         master_port=None if endpoint and endpoint[1] == master_port else master_port,
         grace_seconds=given["shutdown_timeout"],
     )
-    try:
-        request_spare = tuple(shlex.split(given["request_spare"]))
-    except ValueError as error:
-        raise InputError(str(error), key="--request-spare") from None
+    request_spare = _words(given["request_spare"], "--request-spare")
+    preflight_options = _words(given["preflight_options"], "--preflight-options")
+    if preflight_options and not given["preflight"]:
+        raise InputError("needs --preflight", key="--preflight-options")
     join = tuple(parts.parse_endpoint(one, "--join") for one in given["join"].split(",") if one)
     shown = given["local_ranks_filter"]
     preload = _preload(given["preload"], kind, given["script"])
@@ -392,7 +408,15 @@ def make_options(given: Arguments, environment: dict[str, str]) -> "LaunchOption
         secret_file=secret_file,
         given_secrets=secrets,
         task_variables={name: environment[name] for name in RANK_VARIABLES & environment.keys()},
+        preflight_options=preflight_options if given["preflight"] else None,
     )
+
+
+def _words(text: str, key: str) -> tuple[str, ...]:
+    try:
+        return tuple(shlex.split(text))
+    except ValueError as error:
+        raise InputError(str(error), key=key) from None
 
 
 def _given_secrets(setting: str) -> tuple[str, tuple[bytes, ...]]:

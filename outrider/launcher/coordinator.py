@@ -762,21 +762,24 @@ class Coordinator:
         )
 
     def _suspects(self, now: float) -> set[str]:
-        quarantined = (name for name, node in self.nodes.items() if node.join.is_quarantined)
-        return self._record.suspects(now).union(self.layout.placement.suspects, quarantined)
+        doubtful = (name for name, node in self.nodes.items() if node.join.is_last_choice)
+        return self._record.suspects(now).union(self.layout.placement.suspects, doubtful)
 
     def _first_slots(self, usable: list[str], now: float) -> tuple[str, ...] | None:
         plan = self.plan
         places = {name: self.nodes[name].join.node_rank for name in usable}
         ordered = sorted(usable, key=lambda name: (places[name] is None, places[name] or 0))
         # The scheduler may not have learned of a quarantine yet; or a person has ended it there.
-        ordered.sort(key=lambda name: self.nodes[name].join.is_quarantined)
+        ordered.sort(key=lambda name: self.nodes[name].join.is_last_choice)
         waited = now - self._since
         if len(ordered) >= plan.nodes_max:
             first = ordered[: plan.nodes_max]
+            joins = (node.join for node in self.nodes.values())
+            failed = {join.node_rank for join in joins if join.preflight == "failed"}
+            positions = (at for at in range(len(self.nodes)) if at not in failed)
             in_order = all(
-                places[name] in (None, at) and not self.nodes[name].join.is_quarantined
-                for at, name in enumerate(first)
+                places[name] in (None, at) and not self.nodes[name].join.is_last_choice
+                for at, name in zip(positions, first, strict=False)
             )
             is_chosen = in_order or waited >= ORDER_OF_NODES_SECONDS
             return self._in_former_places(first) if is_chosen else None
@@ -800,6 +803,7 @@ class Coordinator:
             for name, node in self.nodes.items()
             if not (node.is_silent(now) or node.leaving or node.running or node.taken_out)
             and name not in self.layout.without
+            and node.join.preflight != "failed"
         ]
         return [name for _, name in sorted(found)]
 

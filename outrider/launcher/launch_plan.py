@@ -15,6 +15,7 @@ from typing import Final, Literal
 from outrider.errors import InputError
 from outrider.launcher.coordinator import JobPlan
 from outrider.launcher.job_secrets import AUTO, NONE, SECRET_VARIABLE
+from outrider.launcher.messages import Preflight
 from outrider.launcher.preloading import TORCH
 from outrider.parsers.hostlist import expand
 from outrider.rank_environment import number_of, start_of_attempt
@@ -54,6 +55,8 @@ class LaunchOptions:
         secret_file: an absolute path, `AUTO` or `NONE`; empty: not given.
         given_secrets: the content of that file.
         task_variables: by which the scheduler has numbered this launcher. Only ranks get them.
+        preflight_options: of `outrider check-nodes` before the start; None: there is no check.
+        preflight: this node's result in it.
     """
 
     plan: JobPlan
@@ -82,6 +85,8 @@ class LaunchOptions:
     secret_file: str = ""
     given_secrets: tuple[bytes, ...] = field(default=(), repr=False)
     task_variables: dict[str, str] = field(default_factory=dict)
+    preflight_options: tuple[str, ...] | None = None
+    preflight: Preflight = ""
 
 
 # --- nodes ---
@@ -208,8 +213,8 @@ def spare_script(
     plan = options.plan
     shown = options.shown
     values = {
-        "join": ",".join(map(_endpoint_text, members)),
-        "rdzv-endpoint": options.endpoint and _endpoint_text(options.endpoint),
+        "join": ",".join(map(endpoint_text, members)),
+        "rdzv-endpoint": options.endpoint and endpoint_text(options.endpoint),
         "rdzv-id": plan.job,
         "nnodes": f"{plan.nodes_min}:{plan.nodes_max}",
         "nproc-per-node": options.ranks,
@@ -228,6 +233,8 @@ def spare_script(
     words += {"module": ["--module"], "command": ["--no-python"], "script": []}[options.kind]
     words += [] if options.hooks else ["--no-hooks"]
     words += [] if options.prefix else ["--no-prefix"]
+    if options.preflight_options is not None:
+        words += ["--preflight", f"--preflight-options={shlex.join(options.preflight_options)}"]
     variables = [
         f"OUTRIDER_LAUNCH={launch}",
         f"OUTRIDER_ATTEMPT={start_of_attempt(plan.first_attempt)}",
@@ -243,7 +250,8 @@ def spare_script(
     )
 
 
-def _endpoint_text(endpoint: tuple[str, int]) -> str:
+def endpoint_text(endpoint: tuple[str, int]) -> str:
+    """Return `HOST:PORT`, as `parse_endpoint` reads it."""
     host, port = endpoint
     return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
 

@@ -1,8 +1,13 @@
 """Messages between the launchers of a job and its coordinator: one JSON object per line."""
 
+from typing import Literal
+
 import msgspec
 
 from outrider.protocol.wire import Placement
+
+#: A node's result in the test before the start; empty: there was no test.
+Preflight = Literal["", "passed", "failed", "unknown"]
 
 
 class _Message(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, tag_field="type"):
@@ -36,6 +41,7 @@ class Join(_Message, tag="join", frozen=True, kw_only=True):
         wait_seconds, node_failure_seconds: these settings of its site; None: it has none.
         is_quarantined: its scheduler has started it on a node that the site has taken out.
         former_rank: its first rank in the allocation before, whose copies its agent keeps.
+        preflight: a node that failed gets no ranks, and one without a verdict is the last choice.
     """
 
     job: str
@@ -53,6 +59,12 @@ class Join(_Message, tag="join", frozen=True, kw_only=True):
     node_failure_seconds: float | None = None
     is_quarantined: bool = False
     former_rank: int | None = None
+    preflight: Preflight = ""
+
+    @property
+    def is_last_choice(self) -> bool:
+        """Whether other nodes should get ranks before this one."""
+        return self.is_quarantined or self.preflight == "unknown"
 
 
 class RankExit(_Message, tag="exit", frozen=True, kw_only=True):

@@ -227,6 +227,7 @@ class Launcher:
                 wait_seconds=site.wait_seconds if site else None,
                 node_failure_seconds=site.node_failure_seconds if site else None,
                 is_quarantined=self._agent is not None and self._agent.is_quarantined,
+                preflight=options.preflight,
                 former_rank=self._agent.former_rank if self._agent is not None else None,
             )
         )

@@ -7,7 +7,7 @@ from collections import Counter
 import pytest
 
 from drills.simulate.node_check import FAULTS, LINK_SPEED, SimulatedNodes
-from outrider.check_nodes.output import as_json, as_text
+from outrider.check_nodes.output import as_json, as_text, node_results
 from outrider.check_nodes.peers import Part, SlowParts
 from outrider.check_nodes.procedure import Criteria
 from outrider.check_nodes.records import Inventory, Outcome
@@ -158,3 +158,11 @@ def test_the_output_has_one_line_a_node_with_its_peers_figure_and_a_host_list():
     result = json.loads(as_json(verdict))
     assert (result["passed"], result["exclude"]) == (False, "n[2-3]")
     assert [finding["test"] for finding in result["findings"]] == ["gpu", "link"]
+
+
+def test_launchers_learn_their_own_result_and_how_many_nodes_are_left():
+    faults = {"n0": "wrong-result", "n1": "dead-link"}
+    results = node_results(SimulatedNodes(names(3), faults).check(absent=["n3"]))
+    assert [own.result for own in results.values()] == ["failed", "unknown", "unknown", "unknown"]
+    assert {own.nodes_left for own in results.values()} == {3}
+    assert node_results(SimulatedNodes(names(2)).check())["n1"].result == "passed"

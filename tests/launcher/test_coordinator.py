@@ -42,6 +42,7 @@ class SimulatedLauncher:
     stuck: bool = False
     site_acts: bool = False
     taken_out: bool = False
+    preflight: str = ""
     starts: list[Start] = field(default_factory=list)
     finish: Finish | None = None
     refused: Refused | None = None
@@ -76,6 +77,7 @@ class SimulatedJob:
             attempt=launcher.attempt,
             site_acts=launcher.site_acts,
             is_new=not launcher.starts,
+            preflight=launcher.preflight,
         )
         self.deliver(self.coordinator.observe(launcher.node, join, self.now))
 
@@ -590,3 +592,28 @@ def test_the_ranks_of_a_requeued_job_start_where_their_copies_are() -> None:
         join = Join(job="j", node=node, address=node, port=1, ranks=8, master_port=2)
         coordinator.observe(node, replace(join, node_rank=place, former_rank=former), 0.0)
     assert coordinator.layout.slots == ("n4", "n2", "n3")
+
+
+def after_preflight(*results: str) -> SimulatedJob:
+    job = SimulatedJob(nodes=0, nodes_min=2, nodes_max=2)
+    for number, result in enumerate(results):
+        job.join(SimulatedLauncher(f"n{number}", number, preflight=result))
+    return job
+
+
+def test_a_node_that_failed_its_preflight_gets_no_ranks_at_the_start_or_as_a_spare() -> None:
+    job = after_preflight("failed", "passed", "passed", "failed", "passed")
+    assert job.coordinator.layout.slots == ("n1", "n2")  # without a wait for n0
+    job.kill("n1")
+    job.wait(5.0)
+    assert job.coordinator.layout.slots == ("n4", "n2")
+    assert not job.launchers["n0"].starts and not job.launchers["n3"].starts
+
+
+def test_a_node_without_a_verdict_of_its_preflight_is_the_last_choice() -> None:
+    job = after_preflight("unknown", "passed", "passed")
+    job.wait(module.ORDER_OF_NODES_SECONDS + 1)
+    assert job.coordinator.layout.slots == ("n1", "n2")
+    job.kill("n1")
+    job.wait(5.0)
+    assert job.coordinator.layout.slots == ("n0", "n2")
