@@ -51,6 +51,7 @@ class Missing(SchedulerError):
 
     def __init__(self, path: str) -> None:
         super().__init__(f"{path}: 404, no such object", "no_such_object", again=False)
+        self.path = path
 
 
 class Expired(Exception):

@@ -196,6 +196,10 @@ class KubernetesScheduler:
         cordoned = await self._cordon(order, left)
         try:
             return await self._replace_pods(order, owner, workload, way, pods, ending)
+        except Missing as missing:
+            if missing.path != owner.path:
+                raise
+            return Done(status="job_over", note=f"{job} was deleted")
         finally:  # a healthy node was cordoned only so that the new pods go elsewhere
             for name in sorted(cordoned - order.faulty_nodes()):
                 await self.release(msgspec.structs.replace(order, node=name))
