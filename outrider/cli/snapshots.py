@@ -12,6 +12,7 @@ from rich.text import Text
 
 from outrider.cli.terminal import Terminal
 from outrider.errors import InputError
+from outrider.shell_commands import outrider_command
 from outrider.snapshots.going_back import retire
 from outrider.snapshots.inventory import (
     SnapshotStatus,
@@ -169,7 +170,7 @@ def rollback(root: Path, job: str, step: int) -> int:
     click.echo(f"{job} continues after step {snapshot.step} at its next start")
     if retired is not None:
         click.echo(f"the later snapshots are now in {retired}")
-    click.echo(f"if the job is running, restart it: outrider restart {job}")
+    click.echo(f"if the job is running, restart it: {outrider_command('restart', job)}")
     return 0
 
 

@@ -35,6 +35,7 @@ WITHOUT_CONFIG = {
     "drill",
     "runbooks",
     "run",
+    "check-resume",
     "outbox schema",
     "config init",
 }
