@@ -105,11 +105,12 @@ class FailureRecord(msgspec.Struct, kw_only=True, omit_defaults=True):
         suspects = self.suspects(now)
         for node, spare in moves.items():
             earlier = self.relocation if self.relocation and self.relocation.to == node else None
+            left_before = earlier.left if earlier else ()
             if node in suspects:
                 there = [known for known in self.failures if known.node == node]
                 longest = max(known.ran_seconds for known in there)
                 self.relocation = Relocation(
-                    left=(*earlier.left, node) if earlier else (node,),
+                    left=(*(name for name in left_before if name != spare), node),
                     to=spare,
                     proof_seconds=max(PROOF_SECONDS_MIN, 2 * longest),
                     symptoms=tuple(sorted({known.symptom for known in there})),
@@ -130,3 +131,6 @@ class FailureRecord(msgspec.Struct, kw_only=True, omit_defaults=True):
     def forget(self, *nodes: str) -> None:
         """Drop the failures of nodes that were repaired, or are not the cause."""
         self.failures = [known for known in self.failures if known.node not in nodes]
+        if (moved := self.relocation) is not None:
+            left = tuple(node for node in moved.left if node not in nodes)
+            self.relocation = msgspec.structs.replace(moved, left=left) if left else None

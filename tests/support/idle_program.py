@@ -10,6 +10,9 @@ class Sleeper(Process):
 
     kill = terminate
 
+    def obey(self, order):
+        pass
+
 
 def machines(*names):
     return {name: Machine(name, None) for name in names}

@@ -1,5 +1,6 @@
 """Models of nodes, of their agents, and of the processes that a scheduler starts on them."""
 
+import abc
 import time
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -37,7 +38,7 @@ class TaskEnvironment:
     batch_host: str = ""
 
 
-class Process:
+class Process(abc.ABC):
     """A rank or a launcher. `code`: its exit status; None: it has not ended."""
 
     def __init__(self, machine: "Machine") -> None:
@@ -52,21 +53,21 @@ class Process:
         """Whether it exists. Nobody learns of the end of one that is lost with its node."""
         return self.code is None and not self.is_lost
 
+    @abc.abstractmethod
     def terminate(self) -> None:
         """Handle SIGTERM."""
-        raise NotImplementedError
 
+    @abc.abstractmethod
     def kill(self) -> None:
         """Handle SIGKILL."""
-        raise NotImplementedError
 
     def freeze(self, *, is_frozen: bool) -> None:
         """Handle SIGSTOP or SIGCONT."""
         self.is_frozen = is_frozen
 
+    @abc.abstractmethod
     def obey(self, order: Order) -> None:
         """Handle an order that the node's agent has received."""
-        raise NotImplementedError
 
 
 #: Starts a job's process on a node.
