@@ -48,6 +48,9 @@ class Rank:
     def __init__(self, kind: str, rank: int, folder: Path, name: str) -> None:
         self._folder = folder
         self._name = name
+        # torch rebuilds its thread pool after a fork. Left to autograd's threads, one for each GPU,
+        # that is a race which aborts the process.
+        torch.set_num_threads(1)
         self.device = devices.open_device({"DRILL_DEVICE": kind, "RANK": str(rank)})
         self.module = torch.get_device_module(self.device)
         dist.init_process_group(
@@ -61,7 +64,7 @@ class Rank:
             dist.all_reduce(together := torch.ones(1, device=self.device))
             together.item()  # so that the short time-out need not cover the start
             self.group = dist.new_group(timeout=_TIMEOUT)
-        self.model = torch.nn.Linear(64, 64, device=self.device)
+        self.model = torch.nn.Linear(64, 64).to(self.device)
         self.optimizer = torch.optim.AdamW(self.model.parameters())
         self.batch = torch.ones(64, device=self.device)
         self.run = outrider.attach(
@@ -198,20 +201,23 @@ def _watchdog(rank: Rank, *, aborts: bool) -> None:
 
 def _capture(rank: Rank) -> None:
     graph = (getattr(rank.module, "CUDAGraph", None) or torch.accelerator.Graph)()
-    rank.batch.add_(0)
+    target, source = (torch.tensor([value]).to(rank.device) for value in (1.0, 2.0))
     rank.module.synchronize()
     unseen = rank.run.copier.steps.device.mark()
     rank.note(False, "the capture was spoiled; see probes.log")
     with rank.module.stream(rank.module.Stream()):
         graph.capture_begin()
-        rank.batch.add_(1)
+        target.copy_(source)
         asking = threading.Thread(target=unseen.wait, args=(0.2,))
         asking.start()
         asking.join()
         graph.capture_end()
+    before = target.item()
     graph.replay()
-    value = rank.batch[0].item()
-    rank.note(value == 2, f"a replay added {value - 1:g} where 1 was captured")
+    values = (before, target.item())
+    rank.note(
+        values == (1, 2), "a captured copy of 2 over 1 left {:g}, its replay {:g}".format(*values)
+    )
 
 
 def _uuid(rank: Rank) -> None:

@@ -542,6 +542,8 @@ def _seed_generators(seed: int) -> None:
     import numpy
 
     torch.default_generator.manual_seed(seed)
+    if torch.cuda.is_initialized():  # a GPU's default seed is random
+        torch.cuda.manual_seed(seed)
     random.seed(seed)
     numpy.random.seed(seed)
 
