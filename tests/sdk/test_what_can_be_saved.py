@@ -6,6 +6,7 @@ import random
 import signal
 import threading
 from types import SimpleNamespace
+from unittest import mock
 
 import pytest
 import torch
@@ -13,6 +14,7 @@ from sdk_fakes import FakeAgent, other_ranks_hold_the_same, until
 
 import outrider
 from outrider.sdk.settings import Limits, RankIdentity, RunOptions
+from outrider.sdk.watch import own_work
 from outrider.snapshots import replicas
 from outrider.snapshots.restore import newest_step
 
@@ -217,17 +219,55 @@ def test_trains_and_restores_sigterm_where_no_thread_can_be_started(attach, sdk_
 
 
 class WithAnEmptyExtraState(torch.nn.Linear):
-    """Like Megatron's layers, for checkpoints of other programs."""
+    """Like Megatron's layers, for checkpoints of other programs, and Transformer Engine's."""
+
+    extra = None
 
     def get_extra_state(self):
-        return None
+        return None if self.extra is None else self.extra.clone()
 
     def set_extra_state(self, state):
-        assert state is None
+        assert state is None if self.extra is None else state.equal(self.extra)
 
 
-def test_saves_and_restores_a_layer_with_an_empty_extra_state(attach, sdk_log, tmp_path):
+def test_only_watches_a_layer_whose_extra_state_is_filled_by_its_first_pass(attach):
     model = WithAnEmptyExtraState(4, 4)
+    model.extra = torch.empty(0, dtype=torch.uint8)
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+    run = attach(model=model, optimizer=optimizer)
+    model.extra = torch.ones(2, dtype=torch.uint8)
+    train(run, model, optimizer, steps=2)
+    assert "_extra_state is computed" in run.not_saved
+
+
+@pytest.mark.filterwarnings("ignore:`torch.jit.script_method`:DeprecationWarning")
+def test_a_compiled_optimizer_does_not_trace_the_sdk(attach):
+    from torch._dynamo.convert_frame import ConvertFrame
+
+    traced = []
+    model = torch.nn.Linear(4, 4)
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+    run = attach(model=model, optimizer=optimizer)
+    plain = ConvertFrame.__call__
+    with mock.patch.object(
+        ConvertFrame,
+        "__call__",
+        lambda self, frame, *more, **named: (
+            traced.append(frame.f_code.co_filename) or plain(self, frame, *more, **named)
+        ),
+    ):
+        step = torch.compile(lambda: optimizer.step(), backend="eager")
+        with run.step():
+            model(torch.ones(4)).sum().backward()
+            step()
+    # The two hooks of `own_work` consist of a call that is not traced.
+    assert traced and {name for name in traced if "outrider/sdk/" in name} <= {own_work.__file__}
+
+
+@pytest.mark.parametrize("extra", [None, torch.empty(0, dtype=torch.uint8)])
+def test_saves_and_restores_a_layer_with_an_empty_extra_state(attach, sdk_log, tmp_path, extra):
+    model = WithAnEmptyExtraState(4, 4)
+    model.extra = extra
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
     run = attach(model=model, optimizer=optimizer)
     train(run, model, optimizer, steps=2)

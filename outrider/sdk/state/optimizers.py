@@ -97,6 +97,15 @@ class AttachedOptimizer:
         PyTorch's own optimizers change nothing before their closure returns, and a rank that waits
         for a lost one hangs in the closure: there the call follows it.
         """
+        import torch
+
+        # `torch.compile` of the optimizer's step must not trace the SDK.
+        untraced = getattr(torch, "_disable_dynamo", lambda same: same)
+
+        def call_plainly() -> None:  # torch sets an attribute, which a method cannot have
+            call()
+
+        announce = untraced(call_plainly)
 
         def hook(optimizer: Any, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> Any:
             closure: Any = args[1] if len(args) > 1 else kwargs.get("closure")
@@ -106,14 +115,14 @@ class AttachedOptimizer:
 
             def computed() -> Any:
                 result = closure()
-                call()
+                announce()
                 return result
 
             if len(args) > 1:
                 return (args[0], computed, *args[2:]), kwargs
             return args, {**kwargs, "closure": computed}
 
-        remove: Callable[[], None] = self.inner.register_step_pre_hook(hook).remove
+        remove: Callable[[], None] = self.inner.register_step_pre_hook(untraced(hook)).remove
         return remove
 
     def state_dict(self) -> StateDict:

@@ -81,15 +81,21 @@ def list_tensors(module: Any, derived: Collection[int]) -> StateDict:
     return found
 
 
+def holds_nothing(extra_state: Any) -> bool:
+    """Return whether it is empty, as Megatron's is, and Transformer Engine's without FP8."""
+    import torch
+
+    return extra_state is None or (torch.is_tensor(extra_state) and extra_state.numel() == 0)
+
+
 def _has_additional_state(module: Any) -> bool:
     """Return whether a module computes values in its `state_dict`."""
     import torch
 
     kind = type(module)
-    if kind.get_extra_state is not torch.nn.Module.get_extra_state:
-        extra = module.get_extra_state()  # Megatron's layers have an empty one
-        if extra is not None and not (torch.is_tensor(extra) and extra.numel() == 0):
-            return True
+    has_extra = kind.get_extra_state is not torch.nn.Module.get_extra_state
+    if has_extra and not holds_nothing(module.get_extra_state()):
+        return True
     return kind._save_to_state_dict is not torch.nn.Module._save_to_state_dict
 
 

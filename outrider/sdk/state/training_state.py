@@ -242,8 +242,7 @@ class TrainingState:
             own = {id(tensor) for tensor in (*module.parameters(), *module.buffers())}
             tensors[key] = dict(module.state_dict(keep_vars=True))
             for name, tensor in tensors[key].items():
-                # None: an extra state that holds nothing (Megatron).
-                if tensor is not None and id(tensor) not in own:
+                if id(tensor) not in own and not sharding.holds_nothing(tensor):
                     raise SnapshotError(
                         f"{name} is computed by the model's state_dict(), "
                         "which is not called beside the training"
