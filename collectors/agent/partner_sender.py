@@ -22,7 +22,14 @@ from urllib.parse import urlencode
 import msgspec
 
 from collectors.agent.partner import COUNTS_FILE, CopyCounts, PartnerSettings
-from collectors.agent.partner_messages import GO_ON, KEPT, KEY_SECONDS, NOT_KEPT, CopyHeader
+from collectors.agent.partner_messages import (
+    GO_ON,
+    KEPT,
+    KEY_SECONDS,
+    NOT_KEPT,
+    PIECE_BYTES,
+    CopyHeader,
+)
 from collectors.agent.partner_store import TIDY_SECONDS, CopyStore, pieces
 from collectors.agent.slots import RankIdentity, of_newest_start, open_rank_file
 from collectors.runtime.files import replace_file
@@ -61,6 +68,20 @@ class _Source(NamedTuple):
 
     def pieces(self) -> Iterator[memoryview]:
         return pieces(self.descriptor, self.start, self.label.length)
+
+    def read_into(self, target: memoryview, digest: Digest) -> None:
+        """Let the kernel copy: an assignment would keep the lock that other ranks' threads need.
+
+        Raises:
+            OSError: the file is shorter.
+        """
+        at = 0
+        while at < len(target):
+            count = os.preadv(self.descriptor, [target[at : at + PIECE_BYTES]], self.start + at)
+            if not count:
+                raise OSError("the copy was truncated")
+            digest.update(target[at : at + count])
+            at += count
 
     def is_unchanged(self) -> bool:
         return self.label in area.read_labels(self.descriptor)
@@ -244,11 +265,7 @@ class CopySender:
 
         def fill(target: memoryview) -> str:
             digest = Digest()
-            at = 0
-            for piece in source.pieces():
-                digest.update(piece)
-                target[at : at + len(piece)] = piece
-                at += len(piece)
+            source.read_into(target, digest)
             self._hold_seconds[rank] = time.monotonic() - began
             return str(digest) if source.is_unchanged() else ""
 
