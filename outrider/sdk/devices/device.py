@@ -20,6 +20,7 @@ from typing import Any, Final, Protocol
 
 from outrider.protocol.area import CopyArea
 from outrider.sdk.devices import graph_captures
+from outrider.sdk.devices.cuda_driver import driver_of
 from outrider.sdk.devices.pinning import Pinning
 from outrider.sdk.log import warn_once
 from outrider.snapshots.errors import SnapshotError
@@ -200,6 +201,7 @@ class _CopyStream:
     def __init__(self, module: Any, device: Any) -> None:
         self._module = module
         self._index: int = device.index
+        self._driver = driver_of(device)
         with module.device(self._index):
             self._stream = module.Stream(self._index, priority=-1)
             self.copied = module.Event()
@@ -211,10 +213,14 @@ class _CopyStream:
         return event
 
     def has_passed(self, event: Any) -> bool:
+        if self._driver and (answer := self._driver.has_passed(event)) is not None:
+            return answer
         with self._module.device(self._index):
             return bool(event.query())
 
     def seconds(self, begin: Any, end: Any) -> float:
+        if self._driver and (answer := self._driver.seconds(begin, end)) is not None:
+            return answer
         with self._module.device(self._index):
             return float(begin.elapsed_time(end)) / 1e3
 
