@@ -2,19 +2,22 @@
 
 The copy goes into memory of the node's agent or launcher, and survives the rank. It is made beside
 the next forward and backward pass, which only read parameters and moments; `before_optimizer` waits
-for its end, on a GPU for its launch only. All waits together take at most `WAIT_SHARE` of the time,
-and `_FIRST_SECONDS` more. A state that takes longer to copy is copied every 2, 4, 8, .. steps, and
-all ranks use the largest such interval, so that they have copies of the same steps.
+for its end, on a GPU for its launch only. One budget of `WAIT_SHARE` of the time, and
+`_FIRST_SECONDS` more, pays for the waits of the host, those of the device, and this thread's Python
+time beside a GPU. A copy that it cannot pay for is left out. Several ranks also agree to copy every
+2, 4, 8, .. steps, so that they have copies of the same steps.
 
 On a device a copy begins when the device has finished the step, so a step that hangs costs no older
 copy. A host that is ahead does not wait for that if a forward and a backward pass leave ample time
 for the copy. Otherwise it does. That costs nothing, and is not counted, while the device has work.
 """
 
+import collections
 import contextlib
 import math
 import os
 import queue
+import resource
 import threading
 import time
 from collections.abc import Callable
@@ -23,15 +26,16 @@ from typing import Final, NamedTuple
 from outrider.protocol.area import EACH_STEP
 from outrider.sdk.log import info, warn_once
 from outrider.sdk.save.copier import Copier, DoubtedStepError
+from outrider.snapshots import copy_intervals
 from outrider.snapshots.errors import SnapshotError
 
-#: Largest share of the training's time that is spent waiting for copies.
-WAIT_SHARE: Final = 0.01
+WAIT_SHARE: Final = copy_intervals.OVERHEAD_SHARE
 #: What may be waited at first, while the interval is not known yet. Seconds.
 _FIRST_SECONDS: Final = 2.0
 #: Longer than any copy takes.
 _CLOSE_SECONDS: Final = 60.0
-_INTERVAL_MAX: Final = 1024
+#: Other devices may copy on the calling thread, whose processor time then is not Python's.
+_GPU_TYPES: Final = ("cuda", "xpu")
 #: A copy that the optimizer does not wait for must fit this often into the passes before it.
 _MARGIN: Final = 2.0
 #: More steps than a device can be behind and still be copied.
@@ -71,12 +75,15 @@ class StepCopier(threading.Thread):
         self.send_every = 0
         self._began = 0.0
         self._has_waited = True
-        #: Seconds that the optimizer may still wait.
+        #: Seconds that copies may still cost. Only the training thread changes it.
         self._credit = _FIRST_SECONDS
+        #: What finished copies have cost beside the host's waits, until the credit has paid for it.
+        self._unpaid: collections.deque[float] = collections.deque()
         #: Moving averages, seconds: a copy, and the time between a step's end and the optimizer.
         self._copy_seconds = 0.0
         self._free_seconds = 0.0
         self._step_seconds = 0.0
+        self._python_seconds = 0.0
 
     # On the training thread.
 
@@ -84,18 +91,20 @@ class StepCopier(threading.Thread):
         """Begin to copy the state at the end of `step`, if it is due."""
         now = time.monotonic()
         last = step - 1 if self._last_step is None else self._last_step
+        while self._unpaid:
+            self._credit -= self._unpaid.popleft()
         if self._began:
             seconds = now - self._began
             self._step_seconds = _average(self._step_seconds, seconds / (step - last or 1))
             # Bounded, or a copy that hangs could use up what a whole day has earned.
-            if self._credit < _FIRST_SECONDS + 2 * self._copy_seconds:
+            if self._credit < _FIRST_SECONDS + 2 * (self._copy_seconds + self._python_seconds):
                 self._credit += WAIT_SHARE * seconds
         self._began = now
         self._has_waited = False
         self._last_step = step
         self._steps += step - last
         every = self.every
-        affordable = self._copy_seconds - self._free_seconds <= self._credit
+        affordable = self._cost_seconds() <= max(0.0, self._credit)
         if step // every > last // every and affordable and self._requests.qsize() < _REQUESTS_MAX:
             self._copying = threading.Lock()
             self._copying.acquire()
@@ -139,21 +148,23 @@ class StepCopier(threading.Thread):
         if not self._step_seconds:
             return 1
         area = self._copier.area
-        wait = self._copy_seconds - self._free_seconds
-        if wait * self._steps <= self._credit / 2:  # the ranks agree again after as many steps
-            wait = 0.0
-        return self._interval(max(wait / WAIT_SHARE, area.transfer_seconds if area else 0.0))
+        cost = self._cost_seconds()
+        if cost * self._steps <= self._credit / 2:  # the ranks agree again after as many steps
+            cost = 0.0
+        stay = area.transfer_seconds if area else 0.0
+        return copy_intervals.copy_interval(cost, stay, self._step_seconds)
 
     def wanted_send_interval(self) -> int:
         """Return the interval at which the agent can send the copies of all its ranks."""
         area = self._copier.area
-        return self._interval(area.round_seconds) if area and self._step_seconds else 1
+        if not (area and self._step_seconds):
+            return 1
+        return copy_intervals.interval_for(area.round_seconds, self._step_seconds)
 
-    def _interval(self, seconds: float) -> int:
-        interval = 1
-        while interval < _INTERVAL_MAX and seconds > interval * self._step_seconds:
-            interval *= 2
-        return interval
+    def _cost_seconds(self) -> float:
+        return copy_intervals.copy_cost_seconds(
+            self._copy_seconds, self._free_seconds, self._python_seconds
+        )
 
     def close(self) -> None:
         """End the thread after the copy that is being made, and wait for that.
@@ -190,16 +201,33 @@ class StepCopier(threading.Thread):
         if not steps.wait_for(step, math.inf, lambda: self._is_closing):
             return
         began = time.monotonic()
-        label = self._copier.copy_after_step(step, EACH_STEP, on_launched)
+        python_began = self._python_clock()
+        try:
+            label = self._copier.copy_after_step(step, EACH_STEP, on_launched)
+        finally:
+            python_seconds = self._python_clock() - python_began
+            self._unpaid.append(python_seconds)
+        seconds = time.monotonic() - began
+        self._python_seconds = _average(self._python_seconds, python_seconds)
         if (area := self._copier.area) is not None:
             area.set_send_every(self.send_every)
         if label is not None or self._device.first is None:
-            self._copy_seconds = _average(self._copy_seconds, time.monotonic() - began)
+            self._copy_seconds = _average(self._copy_seconds, seconds)
         elif not self._was_overtaken:
             self._was_overtaken = True
             info(f"the device left step {step} before it was copied: the host waits for copies")
         if math.isfinite(free := steps.free_seconds()):
             self._free_seconds = _average(self._free_seconds, free)
+        if label is not None and self._is_on_gpu() and not steps.holds(step):
+            # The device came to the optimizer before the copy ended, and has waited for it.
+            self._unpaid.append(max(0.0, seconds - (free if math.isfinite(free) else 0.0)))
+
+    def _is_on_gpu(self) -> bool:
+        return self._device.first is not None and self._device.first.type in _GPU_TYPES
+
+    def _python_clock(self) -> float:
+        """Return this thread's time in user mode; the kernel's goes into allocating the area."""
+        return resource.getrusage(resource.RUSAGE_THREAD).ru_utime if self._is_on_gpu() else 0.0
 
 
 def _average(before: float, value: float) -> float:

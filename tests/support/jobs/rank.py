@@ -59,7 +59,7 @@ def run_rank(command, setup, environment, options, pace, log):
         framework.prepare(record)
     if "COPY_EVERY_STEP" in environment:  # however busy the machine is
         step_copier._FIRST_SECONDS = 600.0
-        step_copier._INTERVAL_MAX = 1
+        step_copier.copy_intervals.INTERVAL_MAX = 1
     if "SEND_EVERY" in environment:  # as on a slow network
         step_copier.StepCopier.wanted_send_interval = lambda _: int(environment["SEND_EVERY"])
 

@@ -1,0 +1,32 @@
+"""How often a state is copied and sent. The SDK and `outrider plan` share these rules."""
+
+from typing import Final
+
+#: Largest share of the training's time that copies after each step may cost.
+OVERHEAD_SHARE: Final = 0.01
+#: The longest interval, in steps.
+INTERVAL_MAX: Final = 1024
+
+
+def copy_cost_seconds(copy_seconds: float, free_seconds: float, python_seconds: float) -> float:
+    """Return what one copy costs the training.
+
+    Args:
+        copy_seconds: from its beginning to its end.
+        free_seconds: between a step's end and the next optimizer, which has to wait for the copy.
+        python_seconds: for which it competes with the launching of kernels.
+    """
+    return max(0.0, copy_seconds - free_seconds) + python_seconds
+
+
+def copy_interval(cost_seconds: float, stay_seconds: float, step_seconds: float) -> int:
+    """Return the interval at which copies keep the budget, and stay until the agent has them."""
+    return interval_for(max(cost_seconds / OVERHEAD_SHARE, stay_seconds), step_seconds)
+
+
+def interval_for(seconds: float, step_seconds: float) -> int:
+    """Return the first of 1, 2, 4, .. steps that take at least this long."""
+    interval = 1
+    while interval < INTERVAL_MAX and seconds > interval * step_seconds:
+        interval *= 2
+    return interval
