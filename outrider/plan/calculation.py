@@ -7,6 +7,7 @@ from typing import Any
 from outrider import reliability as law
 from outrider.config.plan import PlanSection
 from outrider.errors import InputError
+from outrider.plan.copies import CopyFigures, copy_figures
 
 #: Assumed where neither the time nor size and bandwidth are given; published large trainings report
 #: it.
@@ -106,6 +107,7 @@ class FleetFigures:
     bandwidth_bytes_per_s: float | None
     rate_source: str
     warnings: list[str]
+    copies: CopyFigures | None = None
 
 
 def figures(plan: FleetPlan) -> FleetFigures:
@@ -148,6 +150,7 @@ def figures(plan: FleetPlan) -> FleetFigures:
         bandwidth_bytes_per_s=size / save if size is not None and save else None,
         rate_source=plan.rate_source,
         warnings=warnings(plan),
+        copies=copy_figures(section),
     )
 
 

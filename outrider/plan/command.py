@@ -60,7 +60,10 @@ PICTURE_FORMATS = (".png", ".svg", ".pdf")
     help="Storage bandwidth for the whole job, gigabytes per second.",
 )
 @click.option(
-    "--step-seconds", type=float, help="Time of a step; shows ETTR with a snapshot at each failure."
+    "--step-seconds",
+    type=float,
+    help="Time of a step; shows ETTR with a snapshot at each failure, and with --parameters what "
+    "copies in memory cost.",
 )
 @click.option(
     "--history",
@@ -133,6 +136,7 @@ def print_tables(plan: FleetPlan, result: FleetFigures) -> None:
         _saving_rows(result),
         _time_rows(plan, result),
         _node_rows(result),
+        _copy_rows(result),
     )
     for rows in sections:
         for name, value in rows:
@@ -242,6 +246,29 @@ def _node_rows(result: FleetFigures) -> list[tuple[str, str]]:
         if (rate := result.bandwidth_bytes_per_s) is not None:
             rows.append(("Bandwidth while saving", f"{size(rate)}/s"))
     return rows
+
+
+def _copy_rows(result: FleetFigures) -> list[tuple[str, str]]:
+    if (copies := result.copies) is None:
+        return []
+
+    def steps(count: int) -> str:
+        return "1 step" if count == 1 else f"{count:,} steps"
+
+    rows = [
+        ("Sharded state: copied in memory every", steps(copies.copied_every)),
+        ("Overhead of these copies, at assumed speeds", percent(copies.overhead)),
+        ("Host memory of each node", size(copies.host_bytes_per_node)),
+        ("A killed rank costs up to", steps(copies.killed_rank_steps)),
+    ]
+    if copies.sent_every is None or copies.lost_node_steps is None:
+        return [*rows, ("A lost node costs", "all since the last periodic snapshot")]
+    return [
+        *rows,
+        ("Sent to a partner node every", steps(copies.sent_every)),
+        ("Traffic from each node", f"{size(copies.network_bytes_per_s_per_node)}/s"),
+        ("A lost node costs up to", steps(copies.lost_node_steps)),
+    ]
 
 
 def write_picture(plan: FleetPlan, path: Path) -> None:

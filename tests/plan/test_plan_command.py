@@ -161,3 +161,24 @@ def test_prints_a_table_with_warnings_and_writes_a_picture(tmp_path: Path) -> No
     result = CliRunner().invoke(plan, arguments, catch_exceptions=False)
     assert "ETTR" in result.output and "not Poisson" in result.output
     assert "<svg" in picture.read_text()
+
+
+def test_a_slow_network_sets_the_steps_that_a_lost_node_costs() -> None:
+    copies = run("--gpus 64 --parameters 70.6e9 --step-seconds 8.7")["copies"]
+    node_bytes = 70.6e9 * 12 / 8  # 71 s at 1.5 GB/s, or a little over 8 steps
+    assert (copies["sent_every"], copies["lost_node_steps"]) == (16, 24)
+    assert copies["host_bytes_per_node"] == pytest.approx(6 * node_bytes)
+    assert copies["network_bytes_per_s_per_node"] == pytest.approx(node_bytes / (16 * 8.7))
+
+
+@pytest.mark.parametrize(("step_seconds", "every"), [(20, 1), (1, 16), (0.25, 256)])
+def test_short_steps_are_copied_as_often_as_the_budget_allows(step_seconds, every) -> None:
+    copies = run(f"--gpus 8 --parameters 8e9 --step-seconds {step_seconds}")["copies"]
+    assert copies["copied_every"] == every
+    assert copies["overhead"] <= 0.01
+    assert copies["lost_node_steps"] is None, "a single node has no partner"
+
+
+@pytest.mark.parametrize("given", ["--parameters 8e9", "--step-seconds 1", "--step-seconds 0"])
+def test_copies_need_a_size_and_a_step_time(given: str) -> None:
+    assert run(f"--gpus 8 {given}")["copies"] is None

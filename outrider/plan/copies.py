@@ -1,0 +1,62 @@
+"""What copies after each step cost a job whose state is sharded evenly over all its GPUs."""
+
+from dataclasses import dataclass
+from typing import Final
+
+from outrider.config.agent import AgentSection
+from outrider.config.plan import PlanSection
+from outrider.snapshots.copy_intervals import copy_cost_seconds, copy_interval, interval_for
+
+#: Assumed speeds of one rank, bytes a second: from its GPU to the host, and into the agent's store.
+DEVICE_SPEED: Final = 25e9
+HOLDING_SPEED: Final = 2e9
+#: Assumed Python time of one copy; that of about 2,000 tensors.
+PYTHON_SECONDS: Final = 0.1
+#: Assumed share of a step that passes before its optimizer.
+FREE_SHARE: Final = 0.9
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class CopyFigures:
+    """Intervals and losses are steps; a loss is the most finished steps that are done again."""
+
+    copied_every: int
+    sent_every: int | None
+    overhead: float
+    host_bytes_per_node: float
+    network_bytes_per_s_per_node: float
+    killed_rank_steps: int
+    lost_node_steps: int | None
+
+
+def copy_figures(section: PlanSection) -> CopyFigures | None:
+    """Return the figures with the agent's default settings; None: an input is missing."""
+    step_seconds = section.step_seconds
+    if section.parameters is None or section.gpus is None or not step_seconds:
+        return None
+    rank_bytes = section.parameters * section.bytes_per_parameter / section.gpus
+    node_bytes = rank_bytes * min(section.gpus, section.gpus_per_node)
+    has_partner = section.gpus > section.gpus_per_node
+    copy_seconds = rank_bytes / DEVICE_SPEED + PYTHON_SECONDS
+    cost_seconds = copy_cost_seconds(copy_seconds, FREE_SHARE * step_seconds, PYTHON_SECONDS)
+    round_seconds = node_bytes / AgentSection().copies_bytes_per_second if has_partner else 0.0
+    stay_seconds = min(round_seconds, rank_bytes / HOLDING_SPEED)
+    copied_every = copy_interval(cost_seconds, stay_seconds, step_seconds)
+    sent_every = max(copied_every, interval_for(round_seconds, step_seconds))
+    # Two of its own, two of a partner, and two that are held for a slow network.
+    copies_kept = 2 + 2 * has_partner + 2 * (sent_every > copied_every)
+
+    def steps_lost(every: int, seconds_until_safe: float) -> int:
+        return every + int(seconds_until_safe / step_seconds)
+
+    holding_seconds = stay_seconds if sent_every > copied_every else 0.0
+    arrival_seconds = copy_seconds + holding_seconds + round_seconds
+    return CopyFigures(
+        copied_every=copied_every,
+        sent_every=sent_every if has_partner else None,
+        overhead=cost_seconds / (copied_every * step_seconds),
+        host_bytes_per_node=copies_kept * node_bytes,
+        network_bytes_per_s_per_node=has_partner * node_bytes / (sent_every * step_seconds),
+        killed_rank_steps=steps_lost(copied_every, copy_seconds),
+        lost_node_steps=steps_lost(sent_every, arrival_seconds) if has_partner else None,
+    )
