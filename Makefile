@@ -7,13 +7,15 @@ VENV ?= .venv
 TORCH ?= torch==2.13.0
 TORCH_ARGS ?=
 BIN := $(VENV)/bin
+CUDA_TORCH ?= torch==2.14.1
+CUDA_VENV ?= $(VENV)-cuda
 FAULTS ?= all
 SEED ?= 7
 # Set in many container images. The drill and the tests start thousands of processes, and each would
 # compile the sources again.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: drill test test-pure test-core test-core-live test-core-recorded record check docs sbom bench sim grafana chart tools env env-dev requirements clean
+.PHONY: drill test test-cuda test-pure test-core test-core-live test-core-recorded record check docs sbom bench sim grafana chart tools env env-dev env-cuda requirements clean
 
 drill: env
 	$(BIN)/outrider drill --fault $(FAULTS) --seed $(SEED)
@@ -25,6 +27,25 @@ test: env-dev
 
 test-pure: env-dev
 	$(BIN)/python -m pytest -m "not real" -n 2
+
+# The CUDA build of torch over a stub of the CUDA runtime and NCCL. It needs g++ and uses no GPU.
+CUDA_STUB := $(CUDA_VENV)/stub/libcuda.so.1
+test-cuda: env-cuda
+	LD_PRELOAD=$(abspath $(CUDA_STUB)) $(CUDA_VENV)/bin/python -m pytest tests/accelerator
+
+env-cuda: $(CUDA_STUB)
+
+$(CUDA_STUB): $(addprefix tests/accelerator/cuda_stub/,build.sh device.h runtime.cpp libraries.cpp) $(CUDA_VENV)/.installed
+	sh tests/accelerator/cuda_stub/build.sh $(CUDA_VENV)/bin/python $@
+
+# Only the modules that the tests import are compiled, when they do.
+$(CUDA_VENV)/.installed: requirements/drills.txt requirements/dev.txt pyproject.toml
+	@echo "Installing the CUDA build of $(CUDA_TORCH) in $(CUDA_VENV) (5.5 GB) .."
+	$(PYTHON) -m venv $(CUDA_VENV)
+	$(CUDA_VENV)/bin/pip install --disable-pip-version-check -q --no-compile "$(CUDA_TORCH)" -r requirements/drills.txt \
+	  $(shell grep -E '^(hypothesis|pytest|pytest-asyncio|pytest-timeout)==' requirements/dev.txt)
+	$(CUDA_VENV)/bin/pip install --disable-pip-version-check -q --no-deps -e .
+	@touch $@
 
 # The detection rules alone, live and in `inspect`, with few random examples: for while you edit them.
 # Left out: the command line, wrapped logs, and the comparison of live witnesses with `inspect`.
@@ -158,4 +179,4 @@ requirements: env-dev
 	$(BIN)/uv pip compile -q --no-header --no-annotate --group grafana-build -o requirements/grafana.txt
 
 clean:
-	rm -rf $(VENV) $(VENV)-grafana out build dist
+	rm -rf $(VENV) $(VENV)-grafana $(CUDA_VENV) out build dist

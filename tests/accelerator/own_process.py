@@ -1,4 +1,4 @@
-"""Call functions in forked processes that have the simulated device.
+"""Call functions in forked processes that have the simulated device, or the stub of CUDA.
 
 Run as a program it is their parent, which loads torch once and never uses the device itself.
 """
@@ -106,6 +106,7 @@ def _serve() -> None:
     import resource
 
     import pytest  # noqa: F401
+    import stub_control
 
     from drills.accelerator import backend
     from drills.job import preload
@@ -113,7 +114,8 @@ def _serve() -> None:
     os.environ["GLOO_SOCKET_IFNAME"] = "lo"
     resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
     preload()
-    backend.install()
+    if not stub_control.IS_LOADED:
+        backend.install()
     with contextlib.suppress(EOFError):
         while True:
             pickle.dump(_call(*pickle.load(sys.stdin.buffer)), sys.stdout.buffer)

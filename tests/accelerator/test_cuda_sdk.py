@@ -1,0 +1,67 @@
+"""What only torch's CUDA build shows of the SDK: times of copies, and the driver's lock."""
+
+from pathlib import Path
+
+import pytest
+import stub_control
+import torch
+from device_steps import eventually, in_thread
+from either_device import CountingJob
+
+from outrider.sdk.save import step_copier
+from outrider.snapshots.copy_intervals import OVERHEAD_SHARE
+
+pytestmark = pytest.mark.real
+
+
+def test_one_ranks_stream_waits_for_slow_copies_only_within_the_budget(tmp_path: Path) -> None:
+    copy_seconds = 0.4
+    step_copier._FIRST_SECONDS = 1.0
+    job = CountingJob(tmp_path, each_step=True)
+    stub_control.limit_bandwidth(job.model.weight.nbytes / copy_seconds)
+    begin, end = (torch.cuda.Event(enable_timing=True) for _ in range(2))
+    begin.record()
+    for _ in range(30):
+        job.step(lambda: stub_control.work(0.02))
+        torch.cuda.current_stream().synchronize()
+    end.record()
+    end.synchronize()
+    budget = step_copier._FIRST_SECONDS + OVERHEAD_SHARE * begin.elapsed_time(end) / 1e3
+    eventually(job.run.copier.newest)
+    # A copy may begin before the one before it has been paid for.
+    assert stub_control.waited_seconds() <= budget + 2 * copy_seconds
+
+
+def test_the_python_time_of_copies_is_paid_from_the_budget(tmp_path: Path) -> None:
+    job = CountingJob(tmp_path, each_step=True)
+    copier = job.run._step_copier
+    copier._python_clock = iter([0.0, 3600.0]).__next__
+    job.step()
+    eventually(lambda: copier._python_seconds)
+    for _ in range(3):
+        job.step()
+    job.run.close()
+    assert copier._credit < -3000
+    assert copier.wanted_interval() > 1
+
+
+def test_python_runs_on_while_a_query_waits_for_the_drivers_lock(tmp_path: Path) -> None:
+    mark = CountingJob(tmp_path).run.copier.steps.device.mark()
+    stub_control.lock_driver(float("inf"))
+    answer = in_thread(mark.has_passed)
+    eventually(stub_control.blocked_calls)
+    assert not answer.done()
+    stub_control.lock_driver(0)
+    assert answer.result()
+
+
+def test_steps_and_their_copies_ask_no_event_under_the_interpreters_lock(tmp_path: Path) -> None:
+    step_copier._FIRST_SECONDS = 600.0
+    job = CountingJob(tmp_path, each_step=True)
+    for number in range(4):
+        job.step(lambda: stub_control.work(0.01))
+        eventually(lambda number=number: job.run.copier.newest(number))
+    calls = ("cudaEventQuery", "cudaEventElapsedTime", "cuEventQuery", "cuEventElapsedTime")
+    assert list(map(stub_control.calls_with_gil, calls)) == [0, 0, 0, 0]
+    torch.cuda.current_stream().record_event().query()
+    assert stub_control.calls_with_gil("cudaEventQuery") == 1, "torch's own call keeps the lock"
