@@ -62,6 +62,7 @@ struct Machine {
 // Never destroyed: torch calls the runtime while the process exits.
 inline Machine& machine() { static auto* one = new Machine; return *one; }
 inline thread_local int device = 0;
+inline thread_local cudaStreamCaptureMode capture_mode = cudaStreamCaptureModeGlobal;
 
 inline Stream* stream_of(cudaStream_t handle) {
   return (size_t)handle < 3 ? &machine().defaults[device] : (Stream*)handle;
@@ -132,9 +133,10 @@ struct Call : Access {
     wait_until([&] { return now() >= m.locked_until; });
     m.blocked_calls--;
   }
-  // A query or a wait of any thread spoils a capture in the mode `global`. This is an assumption.
+  // A query or a wait spoils a capture if both it and the thread have the mode `global`.
+  // Source: cudaThreadExchangeStreamCaptureMode, which does not list the unsafe calls.
   template <class Condition> cudaError_t ask(Condition is_done, bool waits) {
-    if (m.global_captures) {
+    if (m.global_captures && capture_mode == cudaStreamCaptureModeGlobal) {
       m.is_capture_spoiled = true;
       return cudaErrorStreamCaptureUnsupported;
     }

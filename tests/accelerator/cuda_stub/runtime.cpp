@@ -149,6 +149,7 @@ int __cudaLaunchKernel(void*, dim3, dim3, void**, size_t, cudaStream_t s) { retu
 cudaError_t cudaGetLastError() { return Access().m.sticky; }
 
 // Graphs, of one stream each.
+cudaError_t cudaThreadExchangeStreamCaptureMode(cudaStreamCaptureMode* mode) { std::swap(*mode, capture_mode); OK; }
 cudaError_t cudaStreamBeginCapture(cudaStream_t s, cudaStreamCaptureMode mode) {
   CALL;
   stream_of(s)->capture = new Graph;
