@@ -26,7 +26,7 @@ spec:
               - action: Ignore # a deleted pod (143), and one that has waited too long for the others (75)
                 onExitCodes: { operator: In, values: [75, 143] }
               - action: FailJob # the launchers have given up
-                onExitCodes: { operator: NotIn, values: [137] }
+                onExitCodes: { operator: NotIn, values: [137, 255] } # killed, or lost in a reboot
           template:
             metadata:
               labels:

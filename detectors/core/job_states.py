@@ -116,6 +116,12 @@ class JobFacts:
         return self.scheduled.state if self.scheduled is not None else ""
 
     @property
+    def scheduler_failure(self) -> str:
+        """Why its scheduler has ended it for good; empty: it has not, or does not know the job."""
+        job = self.scheduled
+        return job.reason if job is not None and job.state == "gone" else ""
+
+    @property
     def keeps_launchers(self) -> bool:
         """Whether its scheduler still runs launchers of it, which may wait for each other."""
         return self.has_launchers and self.scheduler_state in ("running", "partial")
@@ -144,7 +150,7 @@ def is_outage(facts: JobFacts, stop: JobStop) -> bool:
             return overdue
     if stop.kind == "finished":
         return bool(stop.ranks_left) and stop.seconds > facts.phase_seconds
-    if stop.kind not in ("stopped", "quiet", "cancelled"):
+    if stop.kind not in ("stopped", "quiet", "cancelled") or facts.scheduler_failure:
         return True
     if stop.kind != "cancelled" and _was_stopped_for_a_fault(facts, stop):
         return True
@@ -226,11 +232,9 @@ def _restart_under_way(facts: JobFacts) -> Finding | None:
 
 
 def _cannot_be_started(facts: JobFacts) -> Finding | None:
-    if not facts.is_down or facts.scheduler_state != "gone" or facts.scheduled is None:
+    if not facts.is_down or not facts.scheduler_failure:
         return None
-    if not facts.scheduled.reason:  # it may be the job of a scheduler that is not read
-        return None
-    why = f"Its scheduler has ended it for good ({facts.scheduled.reason})"
+    why = f"Its scheduler has ended it for good ({facts.scheduler_failure})"
     return Finding(Lifecycle.FAILED, "job_failed", why, facts.advice)
 
 

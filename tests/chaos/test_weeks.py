@@ -63,7 +63,7 @@ def count_evictions_as_failures(patch):
 
 def give_up_on_a_pod_that_waits_for_a_node(patch):
     patch.setattr(launchers, "JobPlan", partial(JobPlan, wait_seconds=10.0))
-    patch.setattr(kubernetes_model, "REPLACED_CODES", {137, 143})
+    patch.setattr(kubernetes_model, "REPLACED_CODES", {137, 143, 255})
 
 
 def fail_the_job_with_a_deleted_pod(patch):

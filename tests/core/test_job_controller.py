@@ -171,6 +171,17 @@ def test_what_a_scheduler_does_to_a_job_is_shown_and_not_paged(state):
     assert not cluster.actions() and "job.standing" not in cluster.confirmed()
 
 
+def test_a_job_that_its_scheduler_has_failed_is_paged_though_no_rank_has():
+    cluster = running()
+    for rank in range(4):
+        cluster.kill(rank, -15)
+    cluster.run(3)
+    failed = ScheduledJob(state="gone", reason="PodFailurePolicy", attempt=1)
+    cluster.council.observe(SchedulerViews([SchedulerView(jobs={"j1": failed})]), cluster.now)
+    cluster.run(30)
+    assert (cluster.confirmed(), condition(cluster).advice) == (["job.standing"], "submit it again")
+
+
 def test_the_order_of_reports_does_not_matter():
     reports = (
         lambda cluster: cluster.signal("xid", node="n2", gpu=0, value=79),

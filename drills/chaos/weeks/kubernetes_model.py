@@ -35,7 +35,7 @@ MAPS: Final = "/api/v1/namespaces/default/configmaps"
 JOBS: Final = "/apis/batch/v1/namespaces/default/jobs"
 TARGET: Final = KubernetesTarget(name="kubernetes", url="http://127.0.0.1", token_file="")
 #: Exit statuses of a pod that its Job replaces; any other fails the Job.
-REPLACED_CODES: Final = frozenset({75, 137, 143})
+REPLACED_CODES: Final = frozenset({75, 137, 143, 255})
 #: A Job waits this long before it replaces a pod that has failed, seconds.
 BACKOFF_SECONDS: Final = 10.0
 ANSWER_SECONDS: Final = 0.02
@@ -146,7 +146,7 @@ class KubernetesModel:
         # An eviction and a suspension are no failures; any other end of a pod is judged.
         is_judged = not is_deleted or name in self._deleted_by_hand
         if process is not None and is_judged and pod["status"]["phase"] == "Running":
-            code = 137 if process.code is None else process.code
+            code = 255 if process.code is None else process.code
             pod["status"]["phase"] = "Failed" if code else "Succeeded"
             job = pod["metadata"]["labels"][TARGET.job_label]
             self._backoff_t[job] = now + BACKOFF_SECONDS

@@ -29,7 +29,7 @@ FAILURE_POLICY: Final = {
                 "onPodConditions": [{"type": "DisruptionTarget", "status": "True"}],
             },
             {"action": "Ignore", "onExitCodes": {"operator": "In", "values": [75, 143]}},
-            {"action": "FailJob", "onExitCodes": {"operator": "NotIn", "values": [137]}},
+            {"action": "FailJob", "onExitCodes": {"operator": "NotIn", "values": [137, 255]}},
         ]
     },
 }
