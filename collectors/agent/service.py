@@ -401,7 +401,11 @@ class Agent:
         elif order.order == "copy" and order.stalled:
             slots = self.ranks.table.matching(order.job, (), None, 0)
             connections = self.server.stack_connections()
-            starting = (one.rank for one in connections if one.rank and one.rank.job == order.job)
+            starting = (
+                connection.rank
+                for connection in connections
+                if connection.rank and connection.rank.job == order.job
+            )
             # By process: the slot of a rank that has attached comes last, and counts.
             ranks = {rank.pid: rank for rank in (*starting, *(slot.rank for slot in slots))}
             self.stacks.sample(ranks.values(), connections)

@@ -130,10 +130,14 @@ class OperatorCommands:
         incident.jobs.update(self.store.jobs_on_faulty_gpu(incident))
         decisions = self.store.act(incident, now)
         # In mode `observe` nothing is done, and what would be done is recorded already.
-        observed = [one for one in decisions if isinstance(one, Action) and one.is_observed]
+        observed = [
+            decision
+            for decision in decisions
+            if isinstance(decision, Action) and decision.is_observed
+        ]
         if observed:
             incident.details.approval = f"{who} approved in mode observe: nothing was done"
-        return [one for one in decisions if one not in observed]
+        return [decision for decision in decisions if decision not in observed]
 
     def _close_released(self, node: str, who: str, now: float) -> list[Decision]:
         """Close incidents about a released node alone; one that restarts a job ends when it steps.

@@ -65,7 +65,7 @@ def signals(table: Table, context: Context) -> list[SignalLine]:
         # The site's own list shows that an interface is hardware, but not that it has a cable.
         machine = _Machine(Node(node="", nics=dict.fromkeys([*filter(None, known), *cabled], "")))
         for port in ports:
-            peers = [one for one in namesakes[port.names.get("nic")] if one.node != node]
+            peers = [other for other in namesakes[port.names.get("nic")] if other.node != node]
             _add_port(machine, port, peers, is_cabled=port.names.get("nic") in cabled)
         if host := table.hosts.get(node):
             for (measure, part), series in host.series.items():
@@ -167,11 +167,11 @@ def _port_key(port: Device) -> tuple[str, str]:
 
 def _add_port(machine: _Machine, port: Device, peers: list[Device], *, is_cabled: bool) -> None:
     """Add a port's series. It is expected to be like its namesakes on other machines, `peers`."""
-    rates = [rate for one in peers if (rate := one.last("rate_bytes"))]
+    rates = [rate for peer in peers if (rate := peer.last("rate_bytes"))]
     machine.converter.expect_port(
         _port_key(port),
         is_cabled=is_cabled
-        or 2 * sum(bool(_is_up_at(one, math.inf)) for one in peers) > len(peers),
+        or 2 * sum(bool(_is_up_at(peer, math.inf)) for peer in peers) > len(peers),
         rate_bytes=median(rates) if rates else 0.0,
     )
     for (measure, part), series in port.series.items():
@@ -193,7 +193,9 @@ def _vanished(port: Device, ports: list[Device]) -> Iterator[SignalLine]:
     was_up = _is_up_at(port, math.inf)
     if was_up is False or (was_up is None and port.one("rate_bytes") is None):
         return
-    last = max((max(one.seen_at(), default=0.0) for one in ports if one is not port), default=0.0)
+    last = max(
+        (max(other.seen_at(), default=0.0) for other in ports if other is not port), default=0.0
+    )
     # A module's flag has a series only while it is set, so its end is good news.
     own = [series for (measure, _), series in port.series.items() if measure != "flag"]
     if last > max(series.points[-1][0] for series in own):

@@ -36,12 +36,12 @@ _SIGHTS: Final = (
 
 def seen_faults(measures: Collection[str]) -> list[str]:
     """Return the kinds of hardware faults that these measures show."""
-    return [what for needed, what in _SIGHTS if any(one in measures for one in needed)]
+    return [what for needed, what in _SIGHTS if any(measure in measures for measure in needed)]
 
 
 def unseen_faults(measures: Collection[str]) -> list[str]:
     """Return the kinds of hardware faults of which these measures show nothing."""
-    return [what for needed, what in _SIGHTS if not any(one in measures for one in needed)]
+    return [what for needed, what in _SIGHTS if not any(measure in measures for measure in needed)]
 
 
 def exporter_gaps(kinds: Collection[str]) -> tuple[Gap, ...]:

@@ -58,7 +58,9 @@ class Gpu:
 
     def has_new_labels_at(self, t: float) -> bool:
         """Return whether series other than those of Xids begin in the scrape at `t`."""
-        starts = (x for one in self.tracks if one.channel.form is not Form.XID for x in one.starts)
+        starts = (
+            x for track in self.tracks if track.channel.form is not Form.XID for x in track.starts
+        )
         return any(abs(start - t) <= SAME_SCRAPE_SECONDS / 2 for start in starts)
 
     def gauge_times(self) -> list[list[float]]:

@@ -40,7 +40,9 @@ def quoted(text: str) -> str:
 
 def one_of(texts: Iterable[str]) -> str:
     """Return a string of PromQL with a pattern that matches exactly these texts."""
-    return quoted("|".join(re.sub(r"([\\.+*?()|\[\]{}^$])", r"\\\1", one) for one in sorted(texts)))
+    return quoted(
+        "|".join(re.sub(r"([\\.+*?()|\[\]{}^$])", r"\\\1", text) for text in sorted(texts))
+    )
 
 
 def matchers(labels: Iterable[tuple[str, str]]) -> list[str]:

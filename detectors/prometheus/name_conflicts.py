@@ -53,7 +53,9 @@ def name_conflict(piece: Iterable[Series], *, is_raw: bool = True) -> str:
         if len(identities) < 2:
             continue
         groups = list(identities.values())
-        samples = {(t, at) for at, own in enumerate(groups) for one in own for t, _ in one.values}
+        samples = {
+            (t, at) for at, own in enumerate(groups) for series in own for t, _ in series.values
+        }
         if is_interleaved(sorted(samples), 0.0 if is_raw else 2 * LOOKBACK_SECONDS):
             return _explained(groups)
     return ""
@@ -82,7 +84,9 @@ def _by_boot_time(boots: list[Series]) -> dict[Hashable, list[Series]]:
     known: list[float] = []
     for series in boots:
         for text in {text for _, text in series.values}:
-            boot = next((one for one in known if abs(one - float(text)) <= BOOT_SECONDS), None)
+            boot = next(
+                (boot_t for boot_t in known if abs(boot_t - float(text)) <= BOOT_SECONDS), None
+            )
             known += [float(text)] if boot is None else []
             samples = [sample for sample in series.values if sample[1] == text]
             groups[known[-1] if boot is None else boot].append(Series(series.metric, samples))

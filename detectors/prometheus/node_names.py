@@ -197,7 +197,7 @@ class _Resolution:
         self._fleet_uuids = {
             _plain_uuid(uuid): node.node for node in fleet.values() for uuid in node.uuids if uuid
         }
-        everything = [one for target in sorted(sources) for one in sources[target].values()]
+        everything = [source for target in sorted(sources) for source in sources[target].values()]
         with_gpus = [source for source in everything if source.has_gpus]
         hosts = [source for source in everything if not source.has_gpus]
         self._shared = _shared_claims(everything)
@@ -300,7 +300,7 @@ class _Resolution:
     ) -> dict[_Source, _Name]:
         """Return the names of sources that have the same GPUs."""
         named = [source for source in group if not best[source].is_missing]
-        confirmed = {best[one].name.lower() for one in named if not best[one].is_unconfirmed}
+        confirmed = {best[key].name.lower() for key in named if not best[key].is_unconfirmed}
         # GPUs are moved between machines, and virtual machines follow each other on them.
         are_several = len(confirmed) > 1 or any(
             len(first.probes & second.probes) >= CONCURRENT_PROBES
@@ -329,7 +329,7 @@ class _Resolution:
         near = {self._nodes[other] for other in others if other.has_gpus}
         near = near or {self._nodes[other] for other in others if other in self._nodes}
         is_own = not best.is_unconfirmed and best.evidence != "the label nodename"
-        has_successors = len({one.nodename.lower() for one in (source, *others)} - {""}) > 1
+        has_successors = len({known.nodename.lower() for known in (source, *others)} - {""}) > 1
         is_stable = not best.is_missing and not best.is_shared and not best.is_generated
         is_of_gpus = any(other.has_gpus for other in others)
         if len(near) != 1 or is_own or (is_stable and (has_successors or not is_of_gpus)):

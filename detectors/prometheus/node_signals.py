@@ -218,7 +218,7 @@ class NodeSignals:
         rdma = {device for device, tracks in states.items() if "state" in tracks}
         properties = _by_device(by_form[Form.PORT_PROPERTY])
         tracks = (*by_form[Form.PORT_STATE], *by_form[Form.PORT_COUNTER])
-        interfaces = {one.channel.device for one in tracks if _is_of_interface(one)} - rdma
+        interfaces = {track.channel.device for track in tracks if _is_of_interface(track)} - rdma
         virtual = self.virtual_interfaces = {
             device
             for device in interfaces
@@ -232,7 +232,9 @@ class NodeSignals:
             for reading in self._links(device, own)
         ]
         drops = [
-            (one.signal.t, _device_of(one)) for one in found if one.signal.data["state"] != "up"
+            (report.signal.t, _device_of(report))
+            for report in found
+            if report.signal.data["state"] != "up"
         ]
         for track in by_form[Form.PORT_COUNTER]:
             channel = track.channel
@@ -246,7 +248,11 @@ class NodeSignals:
                 signal = self._port_signal(channel.device, t, "port_counters", {name: track.total})
                 found.append(Reading(signal, text, channel, is_count=True, channel=channel))
         self._learn_aliases(drops, rdma, interfaces)
-        return [one for one in found if not (_device_of(one) in self._aliases and _is_drop(one))]
+        return [
+            report
+            for report in found
+            if not (_device_of(report) in self._aliases and _is_drop(report))
+        ]
 
     def _is_port(
         self,

@@ -55,7 +55,11 @@ class SampleReader:
         return found
 
     async def _ask(self, selectors: Iterable[str], span: str, end: float) -> list[Series]:
-        return [series for one in selectors for series in await self._store.query(one + span, end)]
+        return [
+            series
+            for selector in selectors
+            for series in await self._store.query(selector + span, end)
+        ]
 
 
 def _places(targets: Iterable[Target]) -> Iterator[list[str]]:

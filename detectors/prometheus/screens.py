@@ -143,7 +143,9 @@ def presence_metrics(metrics: Sequence[Metric], exporter: str) -> list[Metric]:
 def without_gauges(metrics: Sequence[Metric]) -> list[Metric]:
     """Return the metrics without the gauges of GPUs, but for those that show which are there."""
     kept = presence_metrics(metrics, "gpus")
-    return [one for one in metrics if one.channel.form is not Form.GPU_GAUGE or one in kept]
+    return [
+        metric for metric in metrics if metric.channel.form is not Form.GPU_GAUGE or metric in kept
+    ]
 
 
 def screens(

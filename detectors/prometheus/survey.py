@@ -80,7 +80,7 @@ async def _label_names(
     """Return the labels of each exporter. Without a selector, VictoriaMetrics 1.79 omits some."""
     channels = ((name, channel_of(canonical_name(name), {})) for name in names)
     metrics = [Metric(name, (), channel) for name, channel in channels if channel]
-    asked = [one.name for exporter in KINDS_OF for one in presence_metrics(metrics, exporter)]
+    asked = [metric.name for exporter in KINDS_OF for metric in presence_metrics(metrics, exporter)]
     found: set[str] = set()
     for name in dict.fromkeys(
         [*asked, *(name for name in names if name.lower() in (UNAME, CONDITION))]

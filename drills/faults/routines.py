@@ -133,8 +133,9 @@ async def saved_now(c: CampaignCluster, _chance: random.Random) -> float:
 
     async def is_saved() -> bool:
         return any(
-            one.times.get("confirmed", 0.0) > now and "the snapshot is done" in one.explanation
-            for one in await c.list_incidents()
+            incident.times.get("confirmed", 0.0) > now
+            and "the snapshot is done" in incident.explanation
+            for incident in await c.list_incidents()
         )
 
     await until(is_saved, "no snapshot is committed")

@@ -199,9 +199,11 @@ class Variation:
     def count_found(self, history: History | str) -> int:
         """Return how many of the planted faults are among the incidents."""
         incidents = [] if isinstance(history, str) else history.incidents
-        found = {(_machine_name(str(one.subject.node)), one.fault) for one in incidents}
+        found = {
+            (_machine_name(str(incident.subject.node)), incident.fault) for incident in incidents
+        }
         planted = self.site.planted
-        return sum(any((one.node, fault) in found for fault in one.faults) for one in planted)
+        return sum(any((case.node, fault) in found for fault in case.faults) for case in planted)
 
     def problems(self, history: History | str) -> list[str]:
         """Return invented incidents, wrong nodes, and faults that were missed silently."""
@@ -214,7 +216,7 @@ class Variation:
             node = _machine_name(str(incident.subject.node))
             # Partial answers may lack the only series with a machine's name. Its pod stands for it.
             node = self._machines_of_pods.get(node, node) if history.unread else node
-            fault = next((one for one in self.site.planted if one.node == node), None)
+            fault = next((case for case in self.site.planted if case.node == node), None)
             if fault is None or incident.t < fault.t:
                 found.append(f"invented: {incident.fault} on {node}: {incident.explanation}")
             elif fault in missed and incident.fault in fault.faults:

@@ -198,7 +198,7 @@ def _restored_difference(killed: Start, resumed: Start) -> Difference | None:
     """Compare the resumed state exactly with that of the killed start itself."""
     for rank in resumed.traces:
         before = killed.steps(rank)
-        pairs = [(before.get(one.step), one) for one in resumed.events("restored", rank)]
+        pairs = [(before.get(event.step), event) for event in resumed.events("restored", rank)]
         pairs += zip(killed.events("begin", rank), resumed.events("begin", rank), strict=False)
         for expected, found in pairs:
             parts = [] if expected is None else _differing(expected, found)

@@ -77,7 +77,7 @@ def attach(accelerator: Any, *, data: Any = None, steps_done: int = 0, **options
             + ": they write files, and are not called for a snapshot"
         )
     if hasattr(data, "base_dataloader"):  # which shows that the loop has gone on without a call
-        each_step = [*each_step, *(one for one in of_hooks.values() if hasattr(one, "step"))]
+        each_step = [*each_step, *(hook for hook in of_hooks.values() if hasattr(hook, "step"))]
     steps = LoopSteps(run, accelerator._models, each_step)
 
     def after_step(*_: Any) -> None:
@@ -102,7 +102,7 @@ def _objects_of_hooks(hooks: Iterable[Any], accelerator: Any) -> dict[str, Any]:
     `outrider.sdk.state.unsaved_state`.
     """
     prepared = [*accelerator._optimizers, *accelerator._schedulers, *accelerator._dataloaders]
-    known = {id(one) for one in (*prepared, *accelerator._custom_objects)}
+    known = {id(item) for item in (*prepared, *accelerator._custom_objects)}
     found = {}
     for hook in filter(inspect.isfunction, hooks):
         used = {name: hook.__globals__.get(name) for name in hook.__code__.co_names}

@@ -61,7 +61,7 @@ def prune(root: Path, job: str, fence: int, *, keep: int, step: int | None = Non
     if len(sound) < keep:
         return
     uploading = next((at for at, folder in folders if (folder / ARCHIVING).exists()), None)
-    held = {*before_spikes([one for one in folders if one[0] in sound])}
+    held = {*before_spikes([entry for entry in folders if entry[0] in sound])}
     with contextlib.suppress(RestoreError):  # the next start reports it
         if (rollback := read_rollback(job_folder(root, job))) and not rollback.is_done:
             held.add(rollback.step)  # the job runs on until it is restarted

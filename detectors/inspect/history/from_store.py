@@ -196,7 +196,9 @@ class StoreHistory:
 
     async def _find_holes(self, node: str, marks: Marks, hours: range, result: _NodeResult) -> None:
         """Add the gaps in the scrapes of some hours in which nothing else has changed."""
-        metrics = [x for one in marks.seen for x in presence_metrics(self._survey.metrics, one)]
+        metrics = [
+            x for exporter in marks.seen for x in presence_metrics(self._survey.metrics, exporter)
+        ]
         exporters = {metric.name.lower(): metric.channel.exporter for metric in metrics}
         row = RawHours(self._span(self._minutes(hours)))
         pieces = Pieces(self._store, SAMPLES_MINUTES_MAX, SAMPLES_MINUTES_MAX)

@@ -29,9 +29,9 @@ def highest(values: Sequence[int], world: int) -> list[int]:
     if not has_process_group(world):
         return list(values)
     device = collective_device()
-    negated = torch.tensor([-one for one in values], dtype=torch.int64, device=device)
+    negated = torch.tensor([-value for value in values], dtype=torch.int64, device=device)
     dist.all_reduce(negated, op=dist.ReduceOp.MIN)
-    return [-int(one) for one in negated]
+    return [-int(value) for value in negated]
 
 
 def collective_device() -> str:
@@ -39,5 +39,5 @@ def collective_device() -> str:
     import torch.distributed as dist
 
     # Pairs such as `cpu:gloo,cuda:nccl`, also where the script has named no backend.
-    kinds = [one.partition(":")[0] for one in dist.get_backend_config().split(",")]
+    kinds = [pair.partition(":")[0] for pair in dist.get_backend_config().split(",")]
     return "cpu" if "cpu" in kinds else kinds[0]

@@ -426,7 +426,7 @@ class GpuHealthRule(Rule):
         code = "power_brake" if card.braked else "throttled"
         # GPUs are read one after the other: those that lag by one reading are part of this.
         node = self._nodes[card.gpu.node]
-        together = [one for one in node.cards if one.hot and one.hot >= card.hot - 1]
+        together = [other for other in node.cards if other.hot and other.hot >= card.hot - 1]
         if len(together) >= SHARED_GPUS:
             node.add_shared("gpu.thermal", together)
         self._put_shared("gpu.thermal", card.gpu, now, piece, text, code, response)

@@ -358,7 +358,12 @@ class HangRule(Rule):
         self.wake_at(min(later.values(), default=inf))
         states = (jobs[name] for name in sorted(jobs.keys() - later.keys()))
         self._judge_jobs(
-            [one for one in states if one.is_watched and not one.ended and one.outcome is None], now
+            [
+                state
+                for state in states
+                if state.is_watched and not state.ended and state.outcome is None
+            ],
+            now,
         )
         self._due = max(self._due, now + 0.05)
 
