@@ -81,37 +81,56 @@ def test_the_drills_job_is_saved_with_a_seeded_device_and_one_context(
     assert list(tmp_path.glob("snapshots/j/step-*/MANIFEST*"))
 
 
-KILLED_ONCE = """
-import os, signal, time, torch, outrider
-model = torch.nn.Linear(1, 1, bias=False).to("cuda")
+FAILS_ONCE = """
+import os, pathlib, signal, time, torch, outrider, stub_control
+torch.distributed.init_process_group("gloo")
+rank = torch.distributed.get_rank()
+model = torch.nn.Linear(1, 1, bias=False).to(rank)
 optimizer = torch.optim.SGD(model.parameters(), lr=0.0)
 model.weight.grad = torch.zeros_like(model.weight)
-run = outrider.attach(model=model, optimizer=optimizer)
+run = outrider.attach(model=model, optimizer=optimizer, always_copy=True)
 run.restore()
-if os.path.exists(killed := __file__ + ".killed"):
-    print("resumed after step", run.finished, "with", model.weight.item(), flush=True)
+if (blocked := pathlib.Path(__file__ + ".blocked")).exists():
+    print(f"rank {rank} resumed after step {run.finished} with {model.weight.item()}", flush=True)
 else:
     for number in range(3):
         with run.step():
             optimizer.step()
-            model.weight.data.copy_(torch.tensor([[number + 10.0]]))
+            model.weight.data.copy_(torch.tensor([[10.0 * rank + number]]))
         while not run.copier.newest(number):
             time.sleep(0.01)
-    open(killed, "w").close()
+    # Copies of several ranks count only once the ranks have been compared.
+    while not list(run.place.root.rglob("last-holders")):
+        time.sleep(0.01)
+    torch.distributed.barrier()
+    if rank:
+        event = torch.cuda.current_stream().record_event()
+        stub_control.lock_driver(float("inf"))
+        blocked.touch()
+        event.query()  # keeps the interpreter's lock
+    while not blocked.exists():
+        time.sleep(0.01)
     os.kill(os.getpid(), signal.SIGKILL)
 run.close()
 """
 
 
-def test_the_launcher_resumes_a_killed_rank_from_its_last_copy(tmp_path: Path) -> None:
-    (script := tmp_path / "train.py").write_text(KILLED_ONCE)
-    folders = {"OUTRIDER_SNAPSHOTS": str(tmp_path / "saved"), "OUTRIDER_LOCAL_DIR": str(tmp_path)}
+def test_a_killed_rank_and_one_that_the_driver_blocks_resume_from_copies(tmp_path: Path) -> None:
+    (script := tmp_path / "train.py").write_text(FAILS_ONCE)
+    options = ["--standalone", "--nproc-per-node", "2", "--shutdown-timeout", "1"]
+    variables = {
+        "OUTRIDER_JOB": "j",
+        "OUTRIDER_SNAPSHOTS": str(tmp_path / "saved"),
+        "OUTRIDER_LOCAL_DIR": str(tmp_path),
+        "PYTHONPATH": str(Path(__file__).parent),
+    }
     done = subprocess.run(
-        [sys.executable, "-m", "outrider.cli.shell", "run", "--standalone", str(script)],
-        env={**os.environ, **folders, "OUTRIDER_JOB": "j"},
+        [sys.executable, "-m", "outrider.cli.shell", "run", *options, str(script)],
+        env=os.environ | variables,
         capture_output=True,
         text=True,
         check=False,
     )
     assert done.returncode == 0, done.stderr
-    assert "resumed after step 2 with 12.0" in done.stdout, done.stdout + done.stderr
+    for line in ("rank 0 resumed after step 2 with 2.0", "rank 1 resumed after step 2 with 12.0"):
+        assert line in done.stdout, done.stdout + done.stderr
