@@ -34,10 +34,10 @@ class CountingJob:
 
     def __init__(self, folder: Path, *, each_step: bool = False) -> None:
         os.environ["OUTRIDER_LOCAL_DIR"] = str(folder)
-        self.model = torch.nn.Conv2d(4, 4, 2, bias=False).to(KIND)
+        self.model = torch.nn.Linear(256, 256, bias=False).to(KIND)
         self.optimizer = torch.optim.SGD(self.model.parameters(), lr=0.0)
         self.model.weight.grad = torch.zeros_like(self.model.weight)
-        self._values = [torch.full((4, 4, 2, 2), float(n)).pin_memory() for n in range(64)]
+        self._values = [torch.full((256, 256), float(n)).pin_memory() for n in range(64)]
         (area := folder / "area").touch()
         self.run = outrider.attach(
             model=self.model,
