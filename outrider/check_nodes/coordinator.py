@@ -133,7 +133,7 @@ class Coordinator:
     async def _carry_out(self, step: Step) -> Answers:
         timeout_seconds = self._settings.timeout_seconds
         for node, member in self._members.items():
-            work = tuple((one, self._meeting(node, one)) for one in step.work.get(node, ()))
+            work = tuple((task, self._meeting(node, task)) for task in step.work.get(node, ()))
             send(member.channel, Task(work, timeout_seconds))
         answers: dict[str, Sequence[Outcome]] = {}
 

@@ -82,7 +82,7 @@ class CheckedRun(Run):
             return
         if torch.is_grad_enabled() and (self._in_step or module.training):
             if not self._inputs and (tensors := tensors_in(arguments)):
-                self._inputs = digest_of([one for one in tensors if not one.is_sparse])
+                self._inputs = digest_of([tensor for tensor in tensors if not tensor.is_sparse])
         elif not self._in_step and self._evaluated_after < self.finished:
             self._evaluated_after = self.finished
             self._record(Event("evaluation", self.finished))

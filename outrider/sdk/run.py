@@ -216,7 +216,11 @@ class Run:
         hook = self._note_update if not_saved else self._before_optimizer
         self._hooks = [one.before_change(hook) for one in optimizers]
         if options.lr_scale != 1:
-            scaled = (one.inner for one in state.optimizers.values() if has_hooks(one.inner))
+            scaled = (
+                optimizer.inner
+                for optimizer in state.optimizers.values()
+                if has_hooks(optimizer.inner)
+            )
             self._hooks += [scale_rate(optimizer, options.lr_scale) for optimizer in scaled]
         self.changes = ParameterChanges(
             lambda: (tensor for one in optimizers for tensor in one.trained()), self._device

@@ -24,7 +24,7 @@ def attached_parts(state: TrainingState) -> dict[str, str]:
     optimizers = tree["optimizer"].values()
     parts = {
         resume_trace.MODEL: digest_of([tree["model"], tree["masters"]]),
-        resume_trace.OPTIMIZER: digest_of([_moments(one) for one in optimizers]),
+        resume_trace.OPTIMIZER: digest_of([_moments(optimizer) for optimizer in optimizers]),
     }
     parts |= {kind: digest_of(tree[kind]) for kind in ("scheduler", "scaler") if tree[kind]}
     for name, saved in tree["extra"].items():

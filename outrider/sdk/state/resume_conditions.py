@@ -70,9 +70,11 @@ def shuffle_buffer(loader: Any) -> str:
         attributes = getattr(stage, "__dict__", {})
         if "shuffl" in type(stage).__name__.lower() and "buffer_size" in attributes:
             return type(stage).__name__
-        values = (each for one in attributes.values() for each in _items(one))
+        values = (each for value in attributes.values() for each in _items(value))
         inner = [
-            one for one in values if hasattr(type(one), "__iter__") and hasattr(one, "__dict__")
+            value
+            for value in values
+            if hasattr(type(value), "__iter__") and hasattr(value, "__dict__")
         ]
         stages += inner[: _STAGES_MAX - len(stages)]
     return ""
@@ -81,8 +83,12 @@ def shuffle_buffer(loader: Any) -> str:
 def enumerates_batches() -> bool:
     """Return whether the line of the script that is running calls the built-in `enumerate`."""
     frames = (frame for frame, _ in traceback.walk_stack(sys._getframe()))
-    own = (one for one in frames if not str(one.f_globals.get("__name__")).startswith("outrider."))
-    lines = (linecache.getline(one.f_code.co_filename, one.f_lineno) for one in own)
+    own = (
+        frame
+        for frame in frames
+        if not str(frame.f_globals.get("__name__")).startswith("outrider.")
+    )
+    lines = (linecache.getline(frame.f_code.co_filename, frame.f_lineno) for frame in own)
     # A progress bar or a prefetcher may be between the loop and the loader.
     return any(map(_ENUMERATE.search, itertools.islice(lines, 2)))
 

@@ -83,9 +83,13 @@ class _Search:
         self._torch = torch
         covered_objects = list(covered)
         extra = list(state.others["extra"].values())
-        attached = [one for named in state.others.values() for one in named.values()]
-        optimizers = [part for one in state.optimizers.values() for part in (one.outer, one.inner)]
-        own = [one.generator for one in extra if isinstance(one, GeneratorState)]
+        attached = [value for named in state.others.values() for value in named.values()]
+        optimizers = [
+            part
+            for optimizer in state.optimizers.values()
+            for part in (optimizer.outer, optimizer.inner)
+        ]
+        own = [item.generator for item in extra if isinstance(item, GeneratorState)]
         defaults = [torch.default_generator, getattr(random.getstate, "__self__", None)]
         if numpy_random := sys.modules.get("numpy.random"):
             defaults.append(numpy_random.mtrand._rand)
@@ -95,10 +99,14 @@ class _Search:
         self._shapes = []
         for model in state.models.values():
             parameters = list(named_parameters(model).values())
-            self._add([*parameters, *model.buffers(), *(one.grad for one in parameters)])
-            self._shapes.append(collections.Counter(one.shape for one in parameters))
+            self._add(
+                [*parameters, *model.buffers(), *(parameter.grad for parameter in parameters)]
+            )
+            self._shapes.append(collections.Counter(parameter.shape for parameter in parameters))
             self._shapes.append(
-                collections.Counter(one.shape for one in parameters if one.requires_grad)
+                collections.Counter(
+                    parameter.shape for parameter in parameters if parameter.requires_grad
+                )
             )
         for one in (*extra, *covered_objects):
             kind: Kind = "module" if isinstance(one, torch.nn.Module) else "object"
@@ -115,7 +123,7 @@ class _Search:
         """Do not find the parts of this object again under other names."""
         values = held_values(found)
         self._add(values)
-        self._covered.update(id(one) for one in values if is_generator(one))
+        self._covered.update(id(value) for value in values if is_generator(value))
 
     def kind_of(self, value: Any) -> Kind | None:
         """Return what kind of unsaved state an object holds; None: none of its own."""
@@ -133,7 +141,7 @@ class _Search:
             return "weights" if self._copies_weights(value) else None
         if _has_state_dict(value) and not hasattr(kind, "__iter__"):
             tensors = [one for one in _leaves(_attributes(value), 2) if not is_generator(one)]
-            return "object" if any(not self._is_known(one) for one in tensors) else None
+            return "object" if any(not self._is_known(tensor) for tensor in tensors) else None
         return None
 
     def members(self, value: Any) -> Iterator[tuple[str, Any]]:
@@ -168,14 +176,16 @@ class _Search:
         values = dict.values(container) if isinstance(container, dict) else container
         tensor = self._torch.Tensor
         if not 0 < len(values) <= _OBJECTS_MAX or not all(
-            issubclass(type(one), tensor) for one in values
+            issubclass(type(value), tensor) for value in values
         ):
             return False
-        shapes = collections.Counter(one.shape for one in values if not self._is_known(one))
+        shapes = collections.Counter(value.shape for value in values if not self._is_known(value))
         return any(model and model <= shapes for model in self._shapes)
 
     def _add(self, values: Iterable[Any]) -> None:
-        self._tensors.update(_address(one) for one in values if isinstance(one, self._torch.Tensor))
+        self._tensors.update(
+            _address(value) for value in values if isinstance(value, self._torch.Tensor)
+        )
 
     def _is_known(self, tensor: Any) -> bool:
         return _address(tensor) in self._tensors

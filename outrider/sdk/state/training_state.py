@@ -387,7 +387,10 @@ class TrainingState:
 
     def is_data_parallel(self, world: int) -> bool:
         """Return whether each of `world` ranks trains all of every model: DDP, FSDP2, HSDP."""
-        if any(one.is_partitioned or one.derived() for one in self.optimizers.values()):
+        if any(
+            optimizer.is_partitioned or optimizer.derived()
+            for optimizer in self.optimizers.values()
+        ):
             return False
         models = self.given_models.values()
         return world == 1 or all(

@@ -47,7 +47,7 @@ class UnsavedState:
 
     def find(self) -> list[ScriptObject]:
         """Return the unattached objects that the script has now."""
-        of_loaders = [getattr(one, "generator", None) for one in self._generators.of_loaders]
+        of_loaders = [getattr(loader, "generator", None) for loader in self._generators.of_loaders]
         return unattached_objects(self._state, [*self.covered, *of_loaders])
 
     def check(self, steps_done: int) -> None:
@@ -84,7 +84,7 @@ class UnsavedState:
                 "tensor in a `torch.nn.ParameterList`)"
             )
         elif found.kind == "module" and any(
-            one.grad is not None for one in found.value.parameters()
+            parameter.grad is not None for parameter in found.value.parameters()
         ):
             line = f"`model=[.., {name}]`"
         return (
@@ -150,7 +150,11 @@ def _sample(values: list[Any]) -> list[bytes] | None:
     if any(value is None for value in values):
         return None
     tensors = [value for value in values if not is_generator(value)]
-    local = (one._local_tensor if is_sharded(one) else one for one in tensors)
-    readable = [one for one in local if not (one.is_meta or one.is_sparse or one.is_quantized)]
+    local = (tensor._local_tensor if is_sharded(tensor) else tensor for tensor in tensors)
+    readable = [
+        tensor
+        for tensor in local
+        if not (tensor.is_meta or tensor.is_sparse or tensor.is_quantized)
+    ]
     chosen = readable[:: -(-len(readable) // _TENSORS_MAX) or 1]
     return [tensor_bytes(samples(tensor.detach()).cpu().contiguous()) for tensor in chosen]
