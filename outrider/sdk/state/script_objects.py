@@ -68,7 +68,7 @@ def held_values(found: ScriptObject) -> list[Any]:
     if found.kind == "generator":
         return [value]
     if found.kind == "module":
-        return [*named_parameters(value).values(), *value.buffers()]
+        return [*named_parameters(value).values(), *_buffers(value)]
     if found.kind == "optimizer":
         return list(_leaves([value.state, value.param_groups], 4))
     return list(_leaves(value if found.kind == "weights" else _attributes(value), 3))
@@ -100,7 +100,7 @@ class _Search:
         for model in state.models.values():
             parameters = list(named_parameters(model).values())
             self._add(
-                [*parameters, *model.buffers(), *(parameter.grad for parameter in parameters)]
+                [*parameters, *_buffers(model), *(parameter.grad for parameter in parameters)]
             )
             self._shapes.append(collections.Counter(parameter.shape for parameter in parameters))
             self._shapes.append(
@@ -189,6 +189,11 @@ class _Search:
 
     def _is_known(self, tensor: Any) -> bool:
         return _address(tensor) in self._tensors
+
+
+def _buffers(module: Any) -> list[Any]:
+    """Return a module's buffers. Megatron's DDP has a list in place of the method `buffers`."""
+    return [buffer for _, buffer in module.named_buffers()]
 
 
 def _address(tensor: Any) -> int:
