@@ -61,7 +61,6 @@ class Variation:
     seed: int
     end: int
     site: Site = field(init=False)
-    _machines_of_pods: dict[str, str] = field(default_factory=dict)
 
     def __post_init__(self) -> None:
         chance = self._chance = random.Random(self.seed)  # noqa: S311 - faults, not secrets
@@ -149,7 +148,6 @@ class Variation:
         # A new pod gets an address that a pod of another node has had.
         pod_address = f"10.{8 + is_apart}.0.{(machine.number + start) % 3}"
         pod = f"metrics-{cluster[0]}{'bcd'[machine.number]}{'fgh'[start]}zz"
-        self._machines_of_pods[pod] = name
         labels["instance"] = f"{address}:{9400 if is_of_gpu else 9100}"
         if self.naming == "node label":
             labels["node"] = name
@@ -214,8 +212,6 @@ class Variation:
         missed = list(self.site.planted)
         for incident in history.incidents:
             node = _machine_name(str(incident.subject.node))
-            # Partial answers may lack the only series with a machine's name. Its pod stands for it.
-            node = self._machines_of_pods.get(node, node) if history.unread else node
             fault = next((case for case in self.site.planted if case.node == node), None)
             if fault is None or incident.t < fault.t:
                 found.append(f"invented: {incident.fault} on {node}: {incident.explanation}")
@@ -250,8 +246,6 @@ def _effects(fault: Planted) -> set[str]:
         "Xid 79": ("gpu.missing", "node.reboot"),
         "double-bit error": ("gpu.row_remap_pending", "node.reboot"),
         "GPU gone without an Xid": ("node.reboot",),
-        "hot for 20 minutes": ("gpu.slow",),
-        "hot for 30 hours": ("gpu.slow",),
         "port down": ("link.flapping",),
     }
     return {*fault.faults, *also.get(fault.kind, ())}
