@@ -18,6 +18,7 @@ SCRIPT = """
 import os, pathlib, signal, sys, time
 import torch
 import outrider
+from outrider.sdk.save.step_copier import StepCopier
 from outrider.sdk.settings import Limits, RunOptions
 
 kind = sys.argv[1]
@@ -37,6 +38,9 @@ def wait_for_sigterm():
 optimizer = Optimizer(model.parameters(), lr=0.1)
 if kind == "own_handler":
     signal.signal(signal.SIGTERM, lambda *_: None)
+if kind == "in_optimizer":
+    # A rank that has a copy of step 2 saves it and ends, without waiting for its optimizer.
+    StepCopier.step_ended = lambda self, step: None
 # A rank that waited for an order would outlast the test.
 plan = RunOptions(limits=Limits(grace_seconds=3600.0))
 run = outrider.attach(model=model, optimizer=optimizer, plan=plan)
