@@ -183,6 +183,9 @@ def test_a_job_that_stands_is_shown_as_such_and_a_failed_restart_says_so(
 
     restart = outrider(path, "restart", "llama")  # the site has no scheduler
     assert restart.returncode != 0 and restart.stdout == ""
-    assert restart.stderr.count("\n") == 1 and "llama is not restarted: no target" in restart.stderr
+    assert restart.stderr == (
+        "outrider: job llama is not restarted: its launchers cannot carry out the order, "
+        "and the site has no scheduler\n"
+    )
     person.sees("Its restart was ordered and failed")
     assert person.console_errors() == []
