@@ -318,13 +318,15 @@ class JobController:
     def _hanging_storage(self, job: str, now: float) -> str:
         """Return the file system that hangs under a job, as long as the job waits for it.
 
-        A job leaves a node whose own client hangs, and does not wait.
+        A job leaves a node whose own client hangs, and does not wait. Nor does it wait on a rank's
+        error alone: no reading would say when that storage is back.
         """
         for incident in self._store.open_on_job(job):
             if (
                 "failed_start" in FAULTS[incident.fault].explains
                 and incident.state in CONFIRMED
                 and not taken_out(incident)
+                and not is_exit(incident)
                 and now < incident.opened_t + self._policy.wait_seconds
                 and self._votes.is_suspected(incident.keys[0], now)
             ):
