@@ -90,12 +90,12 @@ def lose_the_emergency_snapshot(patch):
 PUT_BACK = [
     (kill_ranks_when_their_scheduler_stops_the_job, "no step lost", 349),
     (lose_the_emergency_snapshot, "no step lost", 194),
-    (give_up_on_a_pod_that_waits_for_a_node, "trains again", 20134),
-    (fail_the_job_with_a_deleted_pod, "trains again", 189),
+    (give_up_on_a_pod_that_waits_for_a_node, "every page is true", 20134),
+    (fail_the_job_with_a_deleted_pod, "every page is true", 189),
     (never_leave_a_node_without_an_xid, "trains again", 5),
     (restart_while_storage_hangs, "no step lost", 56),
     (requeue_a_suspended_job, "no decision of a person undone", 64),
-    (count_evictions_as_failures, "trains again", 124),
+    (count_evictions_as_failures, "every page is true", 124),
     (start_ranks_on_a_quarantined_node, "no start on a bad node", 8),
     (page_no_one_about_a_broken_node, "trains again", 196),
 ]

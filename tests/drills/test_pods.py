@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from drills.drill.campaign.command import choose_kinds
-from drills.drill.campaign.pods.manifests import chart_values, job_object
+from drills.drill.campaign.pods.manifests import FAILURE_POLICY, chart_values, job_object
 from drills.drill.campaign.pods.needs import NOT_IN_PODS, check_images, check_machine
 from drills.drill.campaign.pods.node import PodNode
 from drills.drill.campaign.pods.node_files import write_node_files
@@ -81,9 +81,17 @@ def test_the_chart_gets_the_rules_of_every_campaign_and_restarts_by_itself(site:
     assert "job.restart.requested" not in in_pods["alerts"]["targets"][0]["types"]
 
 
-def test_the_job_has_the_defaults_of_kubernetes(site: PodSite) -> None:
+def test_the_job_has_the_defaults_of_kubernetes_and_the_shipped_failure_policy(
+    site: PodSite,
+) -> None:
     spec = job_object(site, ["outrider", "run"], {})["spec"]
-    assert set(spec) == {"parallelism", "completions", "completionMode", "template"}
+    assert set(spec) == {
+        "parallelism",
+        "completions",
+        "completionMode",
+        "template",
+        *FAILURE_POLICY,
+    }
 
 
 def test_finds_own_group_in_hierarchies_of_both_versions() -> None:
