@@ -12,7 +12,7 @@ it belongs to the same submission and allocation, and sets `OUTRIDER_ATTEMPT` to
 import asyncio
 import re
 import time
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Set
 from pathlib import Path
 from typing import Final
 
@@ -421,10 +421,8 @@ class SlurmScheduler:
         name = f"JobId={job.reference}"
         required = ",".join(dict.fromkeys(nodes))
         users = _excluded_by_user(job)
-        # A drained node gets no job anyway, and an exclusion would outlast its release.
-        drained = {node.name for node in await self._api.nodes() if "DRAIN" in node.states}
         left = order.suspects().union(item.from_ for item in order.replace)
-        ours = left - set(nodes) - users - drained
+        ours = await self._not_drained(left - set(nodes) - users)
         excluded = ",".join(sorted(users | ours))
         await self._api.update(
             name,
@@ -482,17 +480,27 @@ class SlurmScheduler:
             # Slurm holds a job whose nodes do not fit; any other hold is a person's or an order's.
             may_go = not job.held or job.reason == "BadConstraints"
             if "PENDING" in job.states and may_go and required and poll % (polls // 3) == 0:
-                await self._require(job, required.pop(0))
+                await self._require(job, order, required.pop(0))
         if "PENDING" not in job.states:
             return ()  # its nodes are booting, or it was requeued again
         reason = f"job {number} waits in the queue for any nodes: {job.reason or 'no reason given'}"
         raise SchedulerError(reason, "pending", again=False)
 
-    async def _require(self, job: SlurmJob, nodes: list[str]) -> None:
-        """Require only these nodes of a job that waits; with none, exclude only the user's."""
+    async def _not_drained(self, nodes: Set[str]) -> set[str]:
+        """Return the nodes to exclude. A drained one gets no job, and would stay excluded."""
+        drained = {node.name for node in await self._api.nodes() if "DRAIN" in node.states}
+        return set(nodes) - drained
+
+    async def _require(self, job: SlurmJob, order: Data, nodes: list[str]) -> None:
+        """Require only these nodes of a job that waits.
+
+        With none, it may also have nodes that are only suspected, but none that the order replaces.
+        """
         changes = [f"ReqNodeList={','.join(nodes)}"]
         if not nodes:
-            changes.append(f"ExcNodeList={','.join(sorted(_excluded_by_user(job)))}")
+            replaced = await self._not_drained({item.from_ for item in order.replace})
+            excluded = _excluded_by_user(job) | (replaced & set(job.excluded))
+            changes.append(f"ExcNodeList={','.join(sorted(excluded))}")
         try:
             await self._api.update(f"JobId={job.reference}", *changes)
             if job.held:
