@@ -304,12 +304,13 @@ class _ModelApi(KubeApi):
         if path in _DISCOVERY:
             return _DISCOVERY[path]
         body = copy.deepcopy(body or {})
+        if path == "/api/v1/pods":  # the model has one namespace
+            path = PODS
         if path in model.objects and method == "POST":
             model.create(path, body)
             return {}
         if path in model.objects:
-            selector = (query or {}).get("labelSelector", "")
-            items = [item for item in model.objects[path].values() if _matches(item, selector)]
+            items = [item for item in model.objects[path].values() if _matches(item, query or {})]
             return {"metadata": {"resourceVersion": "1"}, "items": copy.deepcopy(items)}
         folder, _, name = path.removesuffix("/status").removesuffix("/eviction").rpartition("/")
         if (found := model.objects.get(folder, {}).get(name)) is None:
@@ -321,9 +322,15 @@ class _ModelApi(KubeApi):
         return copy.deepcopy(found)
 
 
-def _matches(item: JsonObject, selector: str) -> bool:
-    key, _, value = selector.partition("=")
-    return not selector or item["metadata"].get("labels", {}).get(key) == value
+def _matches(item: JsonObject, query: dict[str, str]) -> bool:
+    """Return whether a list has an item: by one label, and by fields such as `spec.nodeName`."""
+    for term in filter(None, query.get("fieldSelector", "").split(",")):
+        field, _, wanted = term.partition("=")
+        part, _, name = field.removesuffix("!").partition(".")
+        if (item.get(part, {}).get(name) == wanted) == field.endswith("!"):
+            return False
+    key, _, value = query.get("labelSelector", "").partition("=")
+    return not key or item["metadata"].get("labels", {}).get(key) == value
 
 
 def _change(body: JsonObject, patch: JsonObject) -> None:
