@@ -290,6 +290,8 @@ class Replay:
         self._automatic = AutomaticSignals(fleet)
         self._begun = fleet.auto.heartbeat_s is not None or bool(fleet.auto.step_s)
         self._end = fleet.until or 0.0
+        #: Time of the last signal. A deadline before it means "at once", as for a live witness.
+        self._signal_t = 0.0
         self._all = list(self.engines.values())
         self._probes: set[str] = set()
         self._out: list[IncidentChange | Action] = []
@@ -310,6 +312,7 @@ class Replay:
                 self._handle(engine.advance(signal.t), signal.t)
         if signal.t >= self._next_time():
             self._advance(signal.t, including=False)
+        self._signal_t = signal.t
         self._process(signal)
         self._end = max(self._end, signal.t)
         self.count.lines += 1
@@ -355,6 +358,7 @@ class Replay:
                     self.count.automatic += 1
                     self._deliver(signal, receivers, automatic)
                 continue
+            due = max(due, self._signal_t)
             decisions: list[Decision] = []
             for engine in self._all:
                 deadline = engine.next_deadline()
