@@ -19,7 +19,7 @@ SHIPPED = Path(__file__).parents[2] / "deploy/slurm/container.sbatch"
 def test_the_example_runs_its_ranks_and_says_that_it_sees_no_agent(tmp_path: Path) -> None:
     if obstacle := SlurmCluster.obstacle():
         pytest.skip(obstacle)
-    text = SHIPPED.read_text()
+    text = SHIPPED.read_text().replace("--nnodes 16", "--nnodes 1")
     (tmp_path / "train.py").write_text("import os; open('ran_' + os.environ['RANK'], 'w').close()")
     settings = (
         f"PATH={Path(sys.executable).parent}:$PATH\n"

@@ -54,7 +54,7 @@ def test_used_spare_is_replaced_by_a_node_from_the_queue(tmp_path: Path) -> None
                 SHIPPED.read_text()
                 .replace("/shared/snapshots", f"{tmp_path}/snapshots\n{settings}")
                 .replace(" --gpus-per-node=8 --exclusive --mem=0", " --exclusive")
-                .replace("--nproc-per-node 8", "--max-restarts 3")
+                .replace("--nnodes 16 --nproc-per-node 8", "--nnodes 2 --max-restarts 3")
                 .replace('"sbatch ', '"sh request.sh ')
             )
             options = ["--nodes=3", "--nodelist=gpu[0-2]", "--exclusive"]

@@ -169,6 +169,7 @@ async def test_confirms_a_killed_rank_and_survives_the_death_of_the_leader(
         heard, state = line.pop("heard_s"), line.pop("state")
         del line["began"], line["goodput"]  # they depend on the time that has passed
         assert line.pop("standstill")["gpus"] == 2  # no one has started it again
+        assert line.pop("condition")["state"] in ("saving", "recovering", "failed")
         assert answered["jobs"] == {"j1": {"attempt": 1, "ranks": 2, "ended": None, "spares": []}}
         assert (heard is None or heard < 60) and state in ("restarting", "standing")
         assert found[0]["incident"] in [one["incident"] for one in answered["open"]]
