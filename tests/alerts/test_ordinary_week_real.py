@@ -23,6 +23,7 @@ cluster_actions_per_hour = 0
 rack_actions_per_hour = 0
 switch_actions_per_hour = 0
 lemon_count = 0
+node_failure_seconds = 0
 brake_nodes = 100
 [policy.jobs.impatient]
 hang_seconds = 6
