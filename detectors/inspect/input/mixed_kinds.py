@@ -22,9 +22,15 @@ _JOB: Final = re.compile(
 #: A block without any of these has no such line.
 _JOB_WORDS: Final = (b"Traceback (most", b"[rank", b"NCCL WARN ", b" loss", b"Error: ")
 #: Classes that no missing driver, service or mount explains.
-_OF_HARDWARE: Final = ("gpu.ecc", "gpu.nvlink", "gpu.fallen", "gpu.driver_hang", "storage.errors")
+_HARDWARE_FAULTS: Final = (
+    "gpu.ecc",
+    "gpu.nvlink",
+    "gpu.fallen",
+    "gpu.driver_hang",
+    "storage.errors",
+)
 #: A comment or a sample, also a damaged one, or one behind the name of its machine.
-_OF_PAGE: Final = re.compile(
+_METRICS_LINE: Final = re.compile(
     r"\s*(?:#|[\w:]*\w(?:\{|(?: \S+)?(?: \d+)?\s*$))"
     r"|[\w.-]+: (?:# |[A-Za-z]+_\w+(?:\{| \S+\s*$))"
 )
@@ -48,7 +54,7 @@ class OtherLines:
 
     def _read_page(self, first: int, block: bytes) -> None:
         self._lines.extend(
-            numbered for numbered in _numbered(first, block) if not _OF_PAGE.match(numbered[1])
+            numbered for numbered in _numbered(first, block) if not _METRICS_LINE.match(numbered[1])
         )
 
     def _read_records(self, first: int, block: bytes) -> None:
@@ -107,7 +113,7 @@ def _begins_job(line: str) -> bool:
 def _blames_hardware(line: str) -> bool:
     record = parse_line(line) if _begins_job(line) else None
     entry = record.entry if record else None
-    return entry is not None and entry.log == "job" and entry.fault.startswith(_OF_HARDWARE)
+    return entry is not None and entry.log == "job" and entry.fault.startswith(_HARDWARE_FAULTS)
 
 
 def _lines_with_words(block: bytes) -> Iterator[str]:

@@ -341,11 +341,11 @@ _RANKS_NAMED: Final = 8
 _QUOTED_CHARS_MAX: Final = 200
 #: Libraries state the condition or the choices at the end of a long message.
 _EXCEPTION_CHARS_MAX: Final = 400
-_OF_LAUNCHERS: Final = ("ChildFailedError", "CalledProcessError", "ProcessExitedException")
+_LAUNCHER_EXCEPTIONS: Final = ("ChildFailedError", "CalledProcessError", "ProcessExitedException")
 #: Entries whose first step the names in the message make exact.
-_OF_MISSING_NAMES: Final = ("module_missing", "library_has_other_interface")
+_MISSING_NAME_ENTRIES: Final = ("module_missing", "library_has_other_interface")
 #: Entries whose advice is to study the line that raised, which helps little inside a library.
-_OF_ONE_LINE: Final = (
+_SOURCE_LINE_ENTRIES: Final = (
     *("attribute_missing", "key_missing", "index_out_of_range", "assertion_failed"),
     *("value_is_none", "value_has_other_type", "exception_in_own_code", "exception_not_known"),
 )
@@ -450,7 +450,7 @@ def _advice(entry: Message, message: str, frames: Sequence[TracebackFrame]) -> t
     """Return the advice of a general entry with what the exception and its frames add to it."""
     known = MESSAGES.named(entry.name)
     is_of_site = known is None or known.advice != entry.advice
-    if entry.name in _OF_MISSING_NAMES and not is_of_site:
+    if entry.name in _MISSING_NAME_ENTRIES and not is_of_site:
         named = advice_on_names(message, frames)
         return (*named, *entry.advice[1:]) if named else (*own_advice(message), *entry.advice)
     if not entry.is_catch_all and entry.name != "value_is_none":
@@ -458,7 +458,7 @@ def _advice(entry: Message, message: str, frames: Sequence[TracebackFrame]) -> t
     of_feature = advice_on_feature(frames)
     of_packages = advice_on_packages(frames) if entry.fault == "job.app_error" else ()
     is_internal = any("/torch/_" in frame.path for frame in frames[:1])
-    if (is_internal or entry.name in _OF_ONE_LINE) and not is_of_site:
+    if (is_internal or entry.name in _SOURCE_LINE_ENTRIES) and not is_of_site:
         return (*own_advice(message), *of_feature, *entry.advice, *of_packages)
     return (*own_advice(message), *entry.advice, *of_feature, *of_packages)
 
@@ -579,7 +579,7 @@ def _by_entry(
     if is_of_save and _is_in_save(event, episode):
         why = f"A checkpoint could not be written: {own_words(event)}.{cascade}"
         failed = finding("job.snapshot_failed", subject, why, evidence=evidence)
-        if _OF_PROGRAM.search(event.record.text):
+        if _PROGRAM_WRITE_ERROR.search(event.record.text):
             failed = replace(failed, next_steps=(_CHECK_FOLDER,))
         return _with_culprit_of_save(failed, event)
     if entry.fault == "storage.hang" and event.details.errno and entry.is_restarted:
@@ -675,10 +675,10 @@ def _with_culprit_of_storage(
 
 
 #: How a write fails that the storage refused or cut short, and one that the program got wrong.
-_OF_STORAGE: Final = re.compile(
+_STORAGE_WRITE_ERROR: Final = re.compile(
     r"Input/output|(?i:i/?o ?error)|write failed|unexpected pos|space|quota|Stale|imed out"
 )
-_OF_PROGRAM: Final = re.compile(
+_PROGRAM_WRITE_ERROR: Final = re.compile(
     r"Permission|No such file|does not exist|not empty|File exists|a directory"
 )
 _CHECK_FOLDER: Final = (
@@ -688,9 +688,11 @@ _CHECK_FOLDER: Final = (
 
 def _with_culprit_of_save(found: Finding, event: LogRecord) -> Finding:
     """Blame the storage for a failed checkpoint only if it refused."""
-    if _OF_PROGRAM.search(event.record.text):
+    if _PROGRAM_WRITE_ERROR.search(event.record.text):
         return replace(found, culprit="app", repair="fix_app")
-    return found if _OF_STORAGE.search(event.record.text) else replace(found, culprit="none")
+    return (
+        found if _STORAGE_WRITE_ERROR.search(event.record.text) else replace(found, culprit="none")
+    )
 
 
 def _is_in_save(event: LogRecord, episode: Episode) -> bool:
@@ -738,7 +740,7 @@ def _nan(
 def _last_words(end: LogRecord, episode: Episode, log: TrainingLog) -> EvidenceLine | None:
     """Return the error that was printed before a rank's exit, where no entry knows it."""
     for event in episode.of("exception", "nccl_error", "teardown"):
-        if event.order < end.order and event.details.type not in _OF_LAUNCHERS:
+        if event.order < end.order and event.details.type not in _LAUNCHER_EXCEPTIONS:
             return event.evidence()
     sources = (source for source in log.sources if source.file == end.file)
     return next(

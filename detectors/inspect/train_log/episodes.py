@@ -68,9 +68,9 @@ _HARD_NETWORK: Final = frozenset({"ib_completion", "peer_closed", "peer_reset", 
 _SYSTEM_ERROR: Final = ("system", "SystemError")
 _CUDA_ERROR: Final = "nccl_met_cuda_error"
 _HIP_ERROR: Final = "rccl_met_hip_error"
-_OF_AMD: Final = re.compile(r"(?i:rccl|rocm)|hipify|/hip/")
+_AMD_LIBRARY: Final = re.compile(r"(?i:rccl|rocm)|hipify|/hip/")
 #: NCCL's result if a call of CUDA failed.
-_OF_CUDA: Final = ("cuda", "UnhandledCudaError")
+_CUDA_FAILURE_CODES: Final = ("cuda", "UnhandledCudaError")
 #: Seconds that a loader keeps its job waiting, from which it is a stall and no slow batch, where
 #: nothing else is wrong.
 STALL_SECONDS: Final = 120.0
@@ -344,7 +344,9 @@ def _find_fatal_cause(
     if is_plain_exit and (setup := _failed_setup(episode, log, context)):
         return setup
     of_cuda = [
-        event.evidence() for event in episode.of("nccl_error") if event.details.code in _OF_CUDA
+        event.evidence()
+        for event in episode.of("nccl_error")
+        if event.details.code in _CUDA_FAILURE_CODES
     ]
     if is_plain_exit and of_cuda and transport is None:
         return outcome_finding(_runtime_error(episode), context.job_subject, of_cuda, context)
@@ -358,7 +360,9 @@ def _find_fatal_cause(
 def _runtime_error(episode: Episode) -> str:
     """Return the outcome for an `unhandled cuda error`; RCCL uses these words for HIP, too."""
     said = episode.of("nccl_error", "nccl_warn")
-    return _HIP_ERROR if any(_OF_AMD.search(event.record.text) for event in said) else _CUDA_ERROR
+    return (
+        _HIP_ERROR if any(_AMD_LIBRARY.search(event.record.text) for event in said) else _CUDA_ERROR
+    )
 
 
 def _is_unordered(event: LogRecord, other: LogRecord) -> bool:
@@ -390,7 +394,7 @@ def _failed_setup(episode: Episode, log: TrainingLog, context: Context) -> Findi
     of_nccl = episode.of("nccl_error")
     if failed[0].kind == "nccl_error" or (of_nccl and failed[0].kind == "exception"):
         said = f" Its own words: {own_words(of_nccl[0])}."
-        is_of_cuda = of_nccl[0].details.code in _OF_CUDA
+        is_of_cuda = of_nccl[0].details.code in _CUDA_FAILURE_CODES
         name = _runtime_error(episode) if is_of_cuda else "nccl_failed_without_reason"
         return outcome_finding(name, context.job_subject, evidence, context, said)
     return start_finding(failed[0], context.job_subject, evidence, context)
