@@ -625,6 +625,8 @@ class Processes(Collector):
                 code = failure[0]
             uses_sdk = root in self._sdk_pids
             rank = self._unwatch(root)
+            if process is not None:  # until it is reaped, it could be selected as a rank again
+                self._known[root] = replace(process, environment={}, reads=ENVIRONMENT_READS_MAX)
             ticks = int(time.clock_gettime(time.CLOCK_BOOTTIME) * os.sysconf("SC_CLK_TCK"))
             ended = _Exit(now, ticks, process.parent if process else 0)
             self._exits[rank.job, rank.attempt, rank.rank] = ended

@@ -309,6 +309,16 @@ def test_reports_exit_with_its_code(bench: Bench, number: int) -> None:
 
 
 @pytest.mark.real
+def test_reports_exit_once_if_another_rank_starts_before_it_is_reaped(bench: Bench) -> None:
+    child = bench.rank("odjob1", 3)
+    assert bench.read() == []
+    child.kill()
+    bench.wait(lambda: bench.read(0.0))
+    bench.rank("odjob2", 0)
+    assert bench.read(0.0) + bench.read(0.0) + bench.read(10.0) == []
+
+
+@pytest.mark.real
 def test_reports_stopped_and_continued_rank(bench: Bench) -> None:
     child = bench.rank("odjob2", 0)
     bench.read()
