@@ -167,6 +167,18 @@ def _refuse_unexpected_skip(report, config):
     return report
 
 
+@pytest.fixture(scope="module", autouse=True)
+def no_open_runs() -> Iterator[None]:
+    """End the SDK's runs that a file leaves open, with their threads and signal handlers.
+
+    Which file a worker gets next differs from run to run.
+    """
+    yield
+    if attaching := sys.modules.get("outrider.sdk.attaching"):
+        while attaching.runs:
+            attaching.runs.pop().end()
+
+
 @pytest.fixture(scope="session")
 def images(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
     """Return a folder with the Dockerfile's images: `OUTRIDER_TEST_IMAGES`, or a new one."""

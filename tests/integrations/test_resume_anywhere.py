@@ -249,7 +249,7 @@ def test_lightning_warns_of_ranks_that_train_separately(tmp_path, monkeypatch, c
     monkeypatch.setenv("WORLD_SIZE", str(ranks))
     monkeypatch.setenv("RANK", "0")
     with_lightning(tmp_path, lambda _: None, 1, "epoch", "shuffled")
-    attaching.runs.pop()
+    attaching.runs.pop().close()
     assert ("train separately" in caplog.text) is (ranks == 2)
 
 

@@ -138,9 +138,9 @@ def test_a_periodic_snapshot_takes_no_third_copy_that_does_not_fit(tmp_path):
 
         def measured(area, halves):
             allocate(area, halves)
-            record([allocated_bytes() // MB - before])
+            record([(allocated_bytes() - before) // MB])
 
-        before = allocated_bytes() // MB
+        before = allocated_bytes()
         launcher_area.RankArea.allocate = measured
         copies = launcher_area.memory_file("outrider-copies-0")
         os.environ[outrider.protocol.launcher_notes.COPIES_VARIABLE] = f"/proc/self/fd/{copies}"
