@@ -29,35 +29,38 @@ def beside_peers(speed: float, peer_speed: float, unit: str) -> str:
 
 
 class SlowParts:
-    """The parts that were slower than a share of their model's median in every round.
+    """The parts whose best speed is below a share of the median best speed of their model.
+
+    Other load only ever slows a test down. So a further round can clear a healthy part, and a round
+    in which the peers were disturbed cannot clear a slow one.
 
     Attributes:
-        speeds: of each such part and of its peers, in the last round.
+        speeds: of each such part and of its peers.
     """
 
     def __init__(self, share_min: float) -> None:
         self._share_min = share_min
-        self._is_first_round = True
+        self._best: dict[Part, float] | None = None
         self.speeds: dict[Part, tuple[float, float]] = {}
 
     @property
     def needs_round(self) -> bool:
-        """Whether a further round can change anything."""
-        return self._is_first_round or bool(self.speeds)
+        """Whether there was no round yet, or a part has yet to be cleared."""
+        return self._best is None or bool(self.speeds)
 
     def add_round(self, speeds: Mapping[Part, float]) -> None:
-        """Record speeds that were measured at the same time."""
+        """Record the speeds of all parts that still take part."""
+        before = self._best or {}
+        self._best = {part: max(speed, before.get(part, 0.0)) for part, speed in speeds.items()}
         by_model: dict[str, list[float]] = defaultdict(list)
-        for part, speed in speeds.items():
+        for part, speed in self._best.items():
             by_model[part.model].append(speed)
         medians = {model: statistics.median_high(values) for model, values in by_model.items()}
         self.speeds = {
             part: (speed, medians[part.model])
-            for part, speed in speeds.items()
+            for part, speed in self._best.items()
             if speed < self._share_min * medians[part.model]
-            and (self._is_first_round or part in self.speeds)
         }
-        self._is_first_round = False
 
 
 def differing_facts(inventories: Mapping[str, Inventory]) -> Iterator[Finding]:

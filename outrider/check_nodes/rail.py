@@ -3,8 +3,12 @@
 A test that passes clears both nodes. A node is bad if it never passed, failed at least twice, and
 at least once with a partner that is cleared. A failure that no culprit explains stays undecided,
 unless it was only slow and both nodes were fast with others.
+
+While slow pairs are tested again, two cleared nodes run beside them as a control. A pair that is
+slow, but not much slower than the control, proves nothing: other load has slowed both.
 """
 
+import math
 from collections import defaultdict
 from collections.abc import Mapping, Sequence, Set
 from typing import Final, NamedTuple
@@ -40,6 +44,7 @@ class Rail:
         self._switches = switches
         self._speed_share_min = speed_share_min
         self._trials: list[_Trial] = []
+        self._control: Pair | None = None
         self.peer_speed: float | None = None
 
     def next_pairs(self, nodes: Sequence[str]) -> list[Pair]:
@@ -58,11 +63,23 @@ class Rail:
 
         suspects = sorted((node for node in nodes if node not in passed), key=evidence)
         references = [node for node in nodes if node in passed]
-        return choose_pairs(suspects, references, partners, self._switches)
+        pairs = choose_pairs(suspects, references, partners, self._switches)
+        busy = {node for pair in pairs for node in pair}
+        free = [node for node in references if node not in busy]
+        was_slow = any(self._is_slow(outcome) for _, outcome in trials)
+        self._control = (free[0], free[-1]) if pairs and was_slow and len(free) > 1 else None
+        return [*pairs, self._control] if self._control else pairs
 
     def add_round(self, outcomes: Mapping[Pair, Outcome]) -> None:
         """Record the tests of a round."""
-        self._trials += [_Trial(*item) for item in outcomes.items()]
+        control = outcomes.get(self._control) if self._control else None
+        is_disturbed = control is not None and self._is_slow(control)
+        least = control.speed * self._speed_share_min if control and is_disturbed else math.inf
+        self._trials += [
+            _Trial(pair, outcome)
+            for pair, outcome in outcomes.items()
+            if not self._is_slow(outcome) or outcome.speed < least
+        ]
         speeds = sorted(outcome.speed for _, outcome in self._trials if not outcome.failure)
         # Later rounds have the fabric to themselves, so they must not raise the standard. It is the
         # upper quartile, because one bad switch can slow most pairs.
@@ -148,6 +165,9 @@ class Rail:
 
     def _passed(self, trials: Sequence[_Trial]) -> set[str]:
         return {node for pair, outcome in trials if self._is_good(outcome) for node in pair}
+
+    def _is_slow(self, outcome: Outcome) -> bool:
+        return not outcome.failure and not self._is_good(outcome)
 
     def _is_good(self, outcome: Outcome) -> bool:
         least = (self.peer_speed or 0.0) * self._speed_share_min

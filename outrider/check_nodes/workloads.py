@@ -14,8 +14,11 @@ import torch.distributed as dist
 
 from outrider.check_nodes.records import Inventory, Outcome, Reduce
 
-#: Runs of each test. All are checked and the fastest counts, because noise only ever adds time.
-REPETITIONS: Final = 20
+#: A test runs in batches, and starts none after the time is over. All runs are checked and the
+#: fastest counts, because other load only ever adds time.
+BATCH_RUNS: Final = 20
+BATCHES_MAX: Final = 10
+MEASURE_SECONDS: Final = 2.0
 _RDMA_DEVICES: Final = Path("/sys/class/infiniband")
 _DRIVER_VERSIONS: Final = (Path("/sys/module/nvidia/version"), Path("/sys/module/amdgpu/version"))
 
@@ -30,6 +33,44 @@ class _Load(NamedTuple):
 #: deviations of an element of the product.
 _GPU_LOAD: Final = _Load(8192, torch.float16, 1 << 26)
 _SMALL_LOAD: Final = _Load(256, torch.float32, 1 << 17)
+
+
+class _Timer:
+    """Times operations on the device's own clock.
+
+    The host does not wait between them. It so runs ahead of the device, and its own delays are not
+    part of their times.
+    """
+
+    def __init__(self, device: Any) -> None:
+        self._on_cpu = device.type == "cpu"
+        self._end = time.monotonic() + MEASURE_SECONDS
+        self._spans: list[tuple[Any, Any]] = []
+
+    def run(self, operation: Callable[..., Any], *operands: Any) -> Any:
+        """Queue an operation, and return its result."""
+        began = self._now()
+        result = operation(*operands)
+        self._spans.append((began, self._now()))
+        return result
+
+    def is_over(self) -> bool:
+        """Return whether the time for further runs is over."""
+        return time.monotonic() >= self._end
+
+    def best_seconds(self) -> float:
+        """Wait for the device, and return the time of the fastest run."""
+        if self._on_cpu:
+            return float(min(ended - began for began, ended in self._spans))
+        torch.accelerator.synchronize()
+        return float(min(began.elapsed_time(ended) for began, ended in self._spans)) / 1e3
+
+    def _now(self) -> Any:
+        if self._on_cpu:
+            return time.perf_counter()
+        event = torch.Event(enable_timing=True)
+        event.record()
+        return event
 
 
 def describe(on_cpu: bool, cpu_devices: int) -> Outcome:
@@ -72,11 +113,13 @@ def multiply(gpu: int, on_cpu: bool) -> Outcome:
     factors = [matrix.to(load.matrix_type).to(device) for matrix in (left, right)]
     first = torch.mm(*factors)
     is_right = torch.equal(_times_vector(first.cpu(), weights), expected)
-    best_seconds = float("inf")
-    for _ in range(REPETITIONS):
-        product, seconds = _timed(device, torch.mm, *factors)
-        best_seconds = min(best_seconds, seconds)
-        is_right &= bool((product == first).all().item())
+    timer = _Timer(device)
+    for _ in range(BATCHES_MAX):
+        matches = [(timer.run(torch.mm, *factors) == first).all() for _ in range(BATCH_RUNS)]
+        is_right &= bool(torch.stack(matches).all().item())
+        if timer.is_over():
+            break
+    best_seconds = timer.best_seconds()
     return Outcome(2 * rows**3 / best_seconds) if is_right else Outcome(failure="wrong result")
 
 
@@ -92,13 +135,21 @@ def reduce(work: Reduce, meeting: tuple[str, int], on_cpu: bool, timeout_seconds
         backend, store=store, rank=work.rank, world_size=work.ranks, timeout=timeout
     )
     pattern = (torch.arange(load.reduced_elements, dtype=torch.int32) % 8191).float().to(device)
+    timer = _Timer(device)
+
+    def sums_rightly(run: int) -> Any:
+        values = (pattern + run) * (work.rank + 1)
+        timer.run(dist.all_reduce, values)
+        return (values == (pattern + run) * (work.ranks * (work.ranks + 1) // 2)).all()
+
     is_right = True
-    best_seconds = float("inf")
-    for repetition in range(REPETITIONS):
-        values = (pattern + repetition) * (work.rank + 1)
-        best_seconds = min(best_seconds, _timed(device, dist.all_reduce, values)[1])
-        expected = (pattern + repetition) * (work.ranks * (work.ranks + 1) // 2)
-        is_right &= bool((values == expected).all().item())
+    for _ in range(BATCHES_MAX):
+        is_right &= bool(torch.stack([sums_rightly(run) for run in range(BATCH_RUNS)]).all().item())
+        ranks_out_of_time = torch.tensor([float(timer.is_over())]).to(device)
+        dist.all_reduce(ranks_out_of_time)
+        if ranks_out_of_time.item():
+            break
+    best_seconds = timer.best_seconds()
     _leave_together(store, work)
     moved_bytes = 4 * load.reduced_elements * 2 * (work.ranks - 1) / work.ranks
     return Outcome(moved_bytes / best_seconds) if is_right else Outcome(failure="wrong result")
@@ -122,20 +173,6 @@ def _choose_nic(nic: str) -> None:
 
 def _times_vector(matrix: Any, vector: Any) -> Any:
     return torch.cat([rows.double().mv(vector) for rows in matrix.split(512)])
-
-
-def _timed(device: Any, operation: Callable[..., Any], *operands: Any) -> tuple[Any, float]:
-    """Return the result, and the seconds until the device had finished it."""
-
-    def wait() -> None:
-        if device.type != "cpu":
-            torch.accelerator.synchronize()
-
-    wait()
-    began = time.perf_counter()
-    result = operation(*operands)
-    wait()
-    return result, time.perf_counter() - began
 
 
 def _leave_together(store: Any, work: Reduce) -> None:

@@ -131,12 +131,28 @@ def test_a_node_is_compared_with_those_that_have_its_type_of_gpu():
     ]
 
 
-def test_a_part_is_slow_only_beside_its_own_model_and_in_every_round():
+def test_a_part_is_slow_only_beside_its_own_model_and_by_its_best_round():
     slow = SlowParts(0.75)
     parts = [Part(f"n{index}", 0, "H100") for index in range(5)] + [Part("n5", 0, "A100")]
     slow.add_round(dict(zip(parts, [5, 5, 10, 10, 10, 3], strict=True)))
     slow.add_round(dict(zip(parts, [5, 10, 5, 10, 10, 3], strict=True)))
     assert slow.speeds == {parts[0]: (5, 10)}
+    slow.add_round(dict.fromkeys(parts, 3))  # other load slows all of them
+    assert slow.speeds == {parts[0]: (5, 10)}
+
+
+@pytest.mark.parametrize(("faults", "excluded"), [({}, []), ({"n1": "throttled-link"}, ["n1"])])
+def test_load_that_begins_after_the_first_round_gets_no_healthy_node_blamed(faults, excluded):
+    def load(*pair):
+        if not cluster.steps[-1].title.startswith("round 1"):
+            return Outcome(LINK_SPEED / 3 / (4 if faults.keys() & pair else 1))
+        return SLOW if "n0" in pair or faults.keys() & pair else None
+
+    cluster = SimulatedNodes(names(16), gpus=1, pair_fault=load)
+    verdict = cluster.check()
+    assert verdict.excluded == excluded
+    mentioned = {node for finding in verdict.findings for node in finding.nodes}
+    assert mentioned >= {"n0", *excluded}, "a disturbed round clears nobody"
 
 
 def test_a_failure_of_all_nodes_blames_none():
