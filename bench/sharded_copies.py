@@ -53,7 +53,7 @@ def main() -> int:
             place=RankIdentity(root=folder / "snapshots"),
             plan=RunOptions(),
         )
-        copier = StepCopier(run.copier)
+        copier = StepCopier(run.copier, run._budget)
         copier.start()
         run._step_copier = copier
         held, pace = train(run, model, optimizer, steps)

@@ -300,6 +300,19 @@ _JOBS: Final = (
                 "Tokens of the last step divided by its time, sum of local ranks."
             ),
             "outrider_job_snapshot_step": "Step of the newest committed snapshot.",
+            "outrider_job_overhead_ratio": (
+                "Share of the recent time that the SDK's threads and copies cost; highest of local "
+                "ranks."
+            ),
+        },
+    ),
+    *_rows(
+        (*_JOB, "lost"),
+        {
+            "outrider_job_steps_at_risk": (
+                "Finished steps that the loss of a `rank` or of the `node` would cost now; highest "
+                "of local ranks."
+            )
         },
     ),
     *_rows(

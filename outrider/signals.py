@@ -328,6 +328,9 @@ class StepPayload(Payload):
         stage: a number that the ranks with the same work share.
         reference_loss: of the run that the job names as its reference, near this step.
         moving_target: the loss need not fall, as that of a policy, a critic or a generator.
+        overhead: share of the recent time that the SDK's threads and copies cost the rank.
+        rank_risk_steps, node_risk_steps: finished steps that the loss of the rank, or of its node,
+            would cost.
     """
 
     step_s: Number | None = None
@@ -346,6 +349,9 @@ class StepPayload(Payload):
     stage: int | None = None
     reference_loss: _Positive | None = None
     moving_target: bool | None = None
+    overhead: Number | None = None
+    rank_risk_steps: int | None = None
+    node_risk_steps: int | None = None
 
 
 _Number = Annotated[str, msgspec.Meta(max_length=32)] | None

@@ -25,6 +25,7 @@ _MEANS = {
     "outrider_job_learning_rate": "lr",
     "outrider_job_reference_loss": "reference_loss",
 }
+_STEPS_AT_RISK = {"rank": "rank_risk_steps", "node": "node_risk_steps"}
 _Reading = tuple[str, dict[str, str], float]
 
 
@@ -208,6 +209,11 @@ def _step_readings(ranks: list[_Rank]) -> Iterator[_Reading]:
             yield metric, {}, sum(values) / len(values)
     if counts := _values(ranks, "unchanged"):
         yield "outrider_job_unchanged_updates", {}, min(counts)
+    if shares := _values(ranks, "overhead"):
+        yield "outrider_job_overhead_ratio", {}, max(shares)
+    for lost, key in _STEPS_AT_RISK.items():
+        if counts := _values(ranks, key):
+            yield "outrider_job_steps_at_risk", {"lost": lost}, max(counts)
     rates = [
         rank.data["tokens"] / rank.data["step_s"]
         for rank in ranks

@@ -278,7 +278,7 @@ class CopySender:
     def _send_newest(self, route: _Route, path: Path) -> bool:
         rank = route.rank
         with contextlib.suppress(OSError), contextlib.ExitStack() as files:
-            descriptor = files.enter_context(_opened(path))
+            own_area = descriptor = files.enter_context(_opened(path))
             is_held = bool(area.read_send_every(descriptor))
             if is_held:
                 self._asked_to_hold.set()
@@ -290,7 +290,10 @@ class CopySender:
                 return False
             start = area.half_offset(rank.copy_bytes, label.half)
             start = area.half_start(descriptor, label.half) if is_held else start
-            return self._send(route, _Source(descriptor, label, start))
+            is_sent = self._send(route, _Source(descriptor, label, start))
+            if is_sent:
+                area.write_sent_step(own_area, label.step)
+            return is_sent
         return False
 
     def _send(self, route: _Route, source: _Source) -> bool:

@@ -23,7 +23,7 @@ from collectors.agent.slots import RankIdentity, Slot, SlotTable, of_newest_star
 from collectors.agent.snapshot_progress import SnapshotProgress
 from collectors.runtime.pidfd import open_pidfd, process_start_ticks, process_state, read_exit_code
 from collectors.runtime.types import ChangeFilter, LocalRank
-from outrider.protocol.cells import FIGURES, Command, SideCell, TrainerCell
+from outrider.protocol.cells import FIGURES, SAVING_COSTS, Command, SideCell, TrainerCell
 from outrider.protocol.progress_page import can_name
 from outrider.protocol.wire import Order
 from outrider.signals import Signal, SignalData, is_writing
@@ -114,7 +114,7 @@ class ProgressReporter:
         self.pending = trainer.step > self._step
         if self.pending and now >= self._step_due - EARLY_SHARE * self._step_seconds:
             self.pending = False
-            data = _step_data(trainer, now)
+            data = _step_data(trainer, side, now)
             if self._step >= 0 and trainer.phase_ns <= self._end_ns < trainer.end_ns:
                 # A script may wait outside its steps, for its device or for data.
                 pace = (trainer.end_ns - self._end_ns) / (trainer.step - self._step) / 1e9
@@ -144,7 +144,7 @@ class ProgressReporter:
         return Signal(t=now, kind=kind, value=value, source="page", data=merged, **self._subject)
 
 
-def _step_data(trainer: TrainerCell, now: float) -> SignalData:
+def _step_data(trainer: TrainerCell, side: SideCell | None, now: float) -> SignalData:
     data: SignalData = {
         "step_s": (trainer.end_ns - trainer.begin_ns + 500) // 1000 / 1e6,
         "age_s": max(0, round(now * 1e6) - trainer.end_ns // 1000) / 1e6,
@@ -159,6 +159,9 @@ def _step_data(trainer: TrainerCell, now: float) -> SignalData:
         data["stage"] = trainer.stage
     if trainer.reference_loss is not None and "loss" in data:
         data["reference_loss"] = trainer.reference_loss
+    for name in SAVING_COSTS if side is not None else ():
+        if (value := getattr(side, name)) is not None:
+            data[name] = value
     return data
 
 

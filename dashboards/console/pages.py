@@ -359,6 +359,7 @@ def _job_line(history: JobHistory, status: JobStatus) -> JobLine:
         state=state,
         began=status.began,
         goodput=status.goodput,
+        saving=status.saving or None,
     )
 
 

@@ -137,6 +137,14 @@ class WitnessStatus(msgspec.Struct, frozen=True, kw_only=True):
     up: bool | None = None
 
 
+class SavingCosts(msgspec.Struct, frozen=True, kw_only=True):
+    """The highest values among a job's ranks, as in `StepPayload`; None: not reported."""
+
+    overhead: float | None = None
+    rank_risk_steps: int | None = None
+    node_risk_steps: int | None = None
+
+
 class JobStatus(msgspec.Struct, frozen=True, kw_only=True):
     """One job.
 
@@ -150,6 +158,7 @@ class JobStatus(msgspec.Struct, frozen=True, kw_only=True):
         standstill: since when it stands, why, and what helps; absent: it does not.
         began: when its run was first seen, seconds since 1970.
         goodput: share of its GPU time since then that was training; None: it reports no steps.
+        saving: what saving costs it, and what a fault would; absent: its ranks do not report that.
     """
 
     attempt: int = 1
@@ -162,6 +171,7 @@ class JobStatus(msgspec.Struct, frozen=True, kw_only=True):
     standstill: Standstill | UnsetType = UNSET
     began: float | None = None
     goodput: float | None = None
+    saving: SavingCosts | UnsetType = UNSET
 
 
 class Training(msgspec.Struct, frozen=True, kw_only=True):
@@ -202,7 +212,7 @@ class JobLine(msgspec.Struct, frozen=True, kw_only=True):
         phase: of a job that does not run, its state as in `JobStatus`; it has no `step_s` then.
         standing: since when it stands, why, and what helps, as text; None: it does not.
         condition: the same of a job that is not down, and does not simply train.
-        state, began, goodput: as in `JobStatus`.
+        state, began, goodput, saving: as in `JobStatus`.
     """
 
     job: str
@@ -219,6 +229,7 @@ class JobLine(msgspec.Struct, frozen=True, kw_only=True):
     state: str = "unknown"
     began: float | None = None
     goodput: float | None = None
+    saving: SavingCosts | None = None
 
 
 class OutOfService(msgspec.Struct, frozen=True, kw_only=True):

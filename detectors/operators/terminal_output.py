@@ -15,6 +15,7 @@ from detectors.ledger.views import (
     IncidentView,
     JobStatus,
     OutOfService,
+    SavingCosts,
     StatusView,
     Training,
 )
@@ -78,6 +79,8 @@ def print_status(status: StatusView) -> None:
         if line.goodput is not None:
             text += f", goodput {100 * line.goodput:.1f} %"
         console.print(Text(plain(text)))
+        if line.saving is not UNSET:
+            _print_whole(Text(f"    {_saving_text(line.saving)}"))
         if line.standstill is not UNSET:
             _print_whole(Text(f"    {plain(full_text(line.standstill))}", style="bold red"))
         elif line.condition is not UNSET:
@@ -145,6 +148,18 @@ def _quarantine_text(nodes: list[str], cause: OutOfService) -> str:
     release = f"`{outrider_command('release', nodes[0])}`" + (" and so on" if nodes[1:] else "")
     why = f"{cause.fault or 'incident'} {name}"
     return f"quarantined: {compress(nodes)} ({why}): {repair}, then {release}"
+
+
+def _saving_text(costs: SavingCosts) -> str:
+    """Return what saving costs a job, and what a fault would."""
+    share = "unknown" if costs.overhead is None else f"{100 * costs.overhead:.1f} %"
+    text = f"overhead of saving {share}"
+    if costs.rank_risk_steps is not None and costs.node_risk_steps is not None:
+        text += (
+            f"; a killed rank would cost {counted(costs.rank_risk_steps, 'step')}, "
+            f"a lost node {counted(costs.node_risk_steps, 'step')}"
+        )
+    return text
 
 
 def _job_state(line: JobStatus) -> str:

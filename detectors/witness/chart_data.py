@@ -1,4 +1,4 @@
-"""Bounded series for the console's charts: the work of each rank, gauges and error counts."""
+"""Bounded series for the console's charts: ranks' work and costs, gauges and error counts."""
 
 import math
 from array import array
@@ -7,6 +7,8 @@ from dataclasses import dataclass
 from operator import add, sub
 from typing import Any, ClassVar, Final
 
+from detectors.ledger.views import SavingCosts
+from outrider.protocol.cells import SAVING_COSTS
 from outrider.protocol.step_summaries import NodeSteps
 from outrider.signals import Signal, SignalData
 
@@ -15,6 +17,8 @@ ROWS_MAX: Final = 64
 COLUMNS_MAX: Final = 90
 #: A column begins with a new step, and covers at least so many seconds.
 COLUMN_SECONDS: Final = 3.0
+#: A period of `HighestCosts` lasts at least so many seconds: all nodes report within it.
+COSTS_SECONDS: Final = 10.0
 #: Gauges of a GPU that are drawn, and the readings kept of it.
 GAUGES: Final = ("temp_c", "power_w", "sm_mhz", "util")
 SAMPLES_MAX: Final = 120
@@ -92,6 +96,45 @@ def _own_work(data: SignalData) -> float | None:
     if (wait := finite(data.get("wait_s"))) is not None and (step := finite(data.get("step_s"))):
         return max(0.0, step - wait)
     return None
+
+
+class HighestCosts:
+    """The highest costs of saving that a job's ranks reported in this period or the one before."""
+
+    def __init__(self) -> None:
+        self._began = -math.inf
+        self._before: dict[str, float] = {}
+        self._current: dict[str, float] = {}
+
+    def add(self, wall: float, data: SignalData) -> None:
+        """Add the step of one rank."""
+        if abs(wall - self._began) >= COSTS_SECONDS:
+            self._began = wall
+            self._before = self._current
+            self._current = {}
+        for name in SAVING_COSTS:
+            if name in data:
+                self._raise_to(name, data[name])
+
+    def add_others(self, steps: NodeSteps) -> None:
+        """Add the ranks of steps to the period that `add` has begun for another rank."""
+        for name in SAVING_COSTS:
+            if values := getattr(steps.each, name):
+                self._raise_to(name, max(values))
+
+    def highest(self) -> SavingCosts | None:
+        """Return the costs; None: no rank has reported any."""
+        found = self._before | {
+            name: max(value, self._before.get(name, 0.0)) for name, value in self._current.items()
+        }
+        if not found:
+            return None
+        overhead = found.pop("overhead", None)
+        return SavingCosts(overhead=overhead, **{name: int(steps) for name, steps in found.items()})
+
+    def _raise_to(self, name: str, value: Any) -> None:
+        if (number := finite(value)) is not None and number >= self._current.get(name, 0.0):
+            self._current[name] = number
 
 
 class GaugeSeries:

@@ -15,7 +15,7 @@ import msgspec
 
 from detectors.core.table_shares import eviction_candidates
 from detectors.ledger.views import JobStatus
-from detectors.witness.chart_data import ErrorSeries, GaugeSeries, RankWork, finite
+from detectors.witness.chart_data import ErrorSeries, GaugeSeries, HighestCosts, RankWork, finite
 from detectors.witness.job_descriptions import Slots
 from detectors.witness.job_membership import RANK_SOURCES
 from outrider.fleet import Fleet
@@ -122,6 +122,7 @@ class JobHistory:
     points: list[StepPoint] = field(default_factory=list)
     shed: int = 0
     work: RankWork = field(default_factory=RankWork)
+    costs: HighestCosts = field(default_factory=HighestCosts)
     marks: deque[JobMark] = field(default_factory=lambda: deque(maxlen=MARKS_MAX))
     exits: dict[int, Any] = field(default_factory=dict)
     timeouts: Counter[str] = field(default_factory=Counter)
@@ -303,6 +304,7 @@ class RecentState:
             for rank in steps.ranks:
                 history.exits.pop(rank, None)
         history.work.add_others(steps)
+        history.costs.add_others(steps)
 
     def on_node_ranks(self, ranks: NodeRanks) -> None:
         """Note the other ranks of a report of which `on_signal` has got the first."""
@@ -337,6 +339,7 @@ class RecentState:
                 spares=history.spares,
                 state=history.shown_state(history.standstill(standing)),
                 standstill=history.standstill(standing) or msgspec.UNSET,
+                saving=(history.ended is None and history.costs.highest()) or msgspec.UNSET,
                 heard_s=(
                     round(now - history.heard_t, 1) if math.isfinite(history.heard_t) else None
                 ),
@@ -490,6 +493,7 @@ class RecentState:
             history.step = -1
             history.phase = None
             history.exits = {}
+            history.costs = HighestCosts()
             history.ended_t = None
             history.forgotten = False
             history.marks.append(self._mark("attempt", None, str(attempt)))
@@ -520,6 +524,7 @@ class RecentState:
         wall = self._finished_wall(signal)
         if signal.rank is not None:
             history.work.add(signal.rank, len(history.slots), step, wall, signal.data)
+        history.costs.add(wall, signal.data)
         loss = as_figure(signal.data.get("loss"))
         if step < history.step and history.phase == "end":
             history.step = -1

@@ -2,7 +2,7 @@
 
     0        header: magic, version, transfer time (below), capacity of one copy in bytes
     64, 320  one label for each half (below), 256 bytes, with its own CRC
-    1024     terms of sending, a format of their own: magic, interval, time of a round (below)
+    1024     terms of sending, a format of their own: magic, interval, time of a round, sent step
     2048     the rank's cells of its progress page when it ended, for an agent that starts later
     4096     first copy, padded to whole pages; then the second
 
@@ -12,7 +12,8 @@ older copy stays until the newer one is complete.
 
 If copies are also sent to another node, the agent writes into the header for how many milliseconds
 it needs each, and into the terms how long it takes to send those of all its ranks. The rank writes
-there the interval in steps at which they are to be sent. Standard library only.
+there the interval in steps at which they are to be sent. The last step that a partner has taken is
+stored plus one, because older agents leave that word 0. Standard library only.
 """
 
 import contextlib
@@ -45,6 +46,8 @@ _TERMS_MAGIC: Final = b"OUTSEND1"
 _TERMS = struct.Struct("<8sI")
 _TERMS_AT: Final = 1024
 _ROUND_AT: Final = _TERMS_AT + _TERMS.size
+_SENT = struct.Struct("<Q")
+_SENT_AT: Final = _ROUND_AT + _TRANSFER.size
 LAST_CELLS: Final = slice(2048, 3072)
 
 #: A file in memory: one that the agent has passed, or its path.
@@ -122,6 +125,11 @@ def write_transfer_time(descriptor: int, seconds: float, *, round_seconds: float
     """Record `CopyArea.transfer_seconds` and `CopyArea.round_seconds` in an open file."""
     for at, value in ((_TRANSFER_AT, seconds), (_ROUND_AT, round_seconds)):
         os.pwrite(descriptor, _TRANSFER.pack(min(int(value * 1e3), (1 << 32) - 1)), at)
+
+
+def write_sent_step(descriptor: int, step: int) -> None:
+    """Record `CopyArea.sent_step` in an open file."""
+    os.pwrite(descriptor, _SENT.pack(step + 1), _SENT_AT)
 
 
 def read_send_every(descriptor: int) -> int | None:
@@ -216,6 +224,11 @@ class CopyArea:
         """How long it takes to send the copies of this node's ranks to another one; 0: not sent."""
         milliseconds: int = _TRANSFER.unpack_from(self.memory, _ROUND_AT)[0]
         return milliseconds / 1e3
+
+    @property
+    def sent_step(self) -> int:
+        """The newest step whose copy another node has taken; -1: none."""
+        return int(_SENT.unpack_from(self.memory, _SENT_AT)[0]) - 1
 
     @property
     def transfer_seconds(self) -> float:

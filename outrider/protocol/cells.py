@@ -47,6 +47,9 @@ FAREWELL_CODES: Final[tuple[Farewell, ...]] = (
 #: Names of the figures that a script reports for a step, in the order of the page.
 FIGURES: Final = ("loss", "grad_norm", "lr", "tokens", "data_s", "compute_s", "wait_s")
 
+#: Names of what saving costs a rank, in its side cell and in `step` signals.
+SAVING_COSTS: Final = ("overhead", "rank_risk_steps", "node_risk_steps")
+
 
 # The cells of a rank are not frozen: the agent makes them at every step, three times as fast so.
 @dataclass(slots=True, kw_only=True)
@@ -89,6 +92,9 @@ class SideCell:
 
     Attributes:
         labels: steps of the complete copies in the two halves of the copy area; -1: none.
+        overhead: what the SDK's threads and copies cost, as a share of the recent time.
+        rank_risk_steps, node_risk_steps: finished steps that the loss of this rank, or of its node,
+            would cost now.
     """
 
     beat_ns: int = 0
@@ -103,6 +109,9 @@ class SideCell:
     exit_code: int = 0
     median_ns: int = 0
     text: str = ""
+    overhead: float | None = None
+    rank_risk_steps: int | None = None
+    node_risk_steps: int | None = None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

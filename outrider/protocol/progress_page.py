@@ -13,7 +13,8 @@ is being written):
 Times are CLOCK_MONOTONIC nanoseconds. A step that does not exist is -1. A figure that was not
 reported is NaN; one that was reported as NaN has its bit set in the trainer's word `nans` (bit i:
 figure i). Older writers left that word 0, older readers skip it. The same holds for what the SDK
-observes itself, after the figures: there 0 is "not known", and a count is stored plus one.
+observes itself, after the figures and after the side cell's text: there 0 is "not known", and a
+count is stored plus one.
 
 The ranks of a command are a bitmap at 2048. If that is too short for them, their count is 0, and
 there stands the byte 2 (the format) with a longer bitmap that zlib has compressed. Older readers
@@ -57,7 +58,9 @@ _SEQ = struct.Struct("<Q")
 # open step, its begin, motion | finished step, begin, end, progress, phase began, phase, nans
 # | 7 figures | unchanged, stage, reference loss
 _TRAINER = struct.Struct("<qqQ qqqQqII 7d IId")
-_SIDE = struct.Struct("<qQ IIii qq Q IIIi q 128s")
+# After the text: overhead in units of `_OVERHEAD_UNITS`, and the two counts of steps at risk.
+_SIDE = struct.Struct("<qQ IIii qq Q IIIi q 128s QQQ")
+_OVERHEAD_UNITS: Final = 10_000
 _COMMAND = struct.Struct("<QIIqQqII128s")
 _MOTION_AT: Final = TRAINER_AT + 8 + 16
 _NO_FIGURES: Final = (math.nan,) * 7
@@ -321,7 +324,8 @@ def _side_cell(raw: tuple[Any, ...] | None) -> cells.SideCell | None:
     if raw is None:
         return None
     beat, ack, pid, world, rank, _, first, second, _ = raw[:9]
-    ack_state, situation, farewell, code, median, text = raw[9:]
+    ack_state, situation, farewell, code, median, text = raw[9:15]
+    overhead, rank_risk, node_risk = (stored - 1 if stored else None for stored in raw[15:])
     if (
         ack_state >= len(cells.ACK_CODES)
         or situation >= len(cells.SITUATION_CODES)
@@ -341,6 +345,9 @@ def _side_cell(raw: tuple[Any, ...] | None) -> cells.SideCell | None:
         exit_code=code,
         median_ns=median,
         text=text.rstrip(b"\0").decode(errors="replace"),
+        overhead=None if overhead is None else overhead / _OVERHEAD_UNITS,
+        rank_risk_steps=rank_risk,
+        node_risk_steps=node_risk,
     )
 
 
@@ -444,6 +451,9 @@ def _pack_side(memory: bytearray | mmap.mmap, cell: cells.SideCell) -> None:
         cell.exit_code,
         cell.median_ns,
         cell.text.encode()[:128],
+        0 if cell.overhead is None else round(cell.overhead * _OVERHEAD_UNITS) + 1,
+        0 if cell.rank_risk_steps is None else cell.rank_risk_steps + 1,
+        0 if cell.node_risk_steps is None else cell.node_risk_steps + 1,
     )
     _SEQ.pack_into(memory, SIDE_AT, seq + 1)
 

@@ -50,6 +50,9 @@ class StepColumns(msgspec.Struct, gc=False):
     grad_norm: tuple[_Usual, ...] = ()
     unchanged: tuple[int, ...] = ()
     stage: tuple[int, ...] = ()
+    overhead: tuple[_Usual, ...] = ()
+    rank_risk_steps: tuple[int, ...] = ()
+    node_risk_steps: tuple[int, ...] = ()
 
 
 _OF_EACH: Final = frozenset(StepColumns.__struct_fields__)

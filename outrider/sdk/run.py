@@ -145,6 +145,7 @@ class Run:
             writer=self.writer,
             notify=self._notify_snapshot,
         )
+        self._budget = context.budget
         self._periodic = PeriodicSnapshots(context)
         self._early_copies = EarlyCopies(context)
         self._steps_begun = 0
@@ -334,7 +335,7 @@ class Run:
         needed |= self._changes_in_parts() or (self.place.world == 1 and self._has_keeper())
         copier = self._step_copier
         if needed and copier is None and not (self._closed or self.not_saved):
-            copier = StepCopier(self.copier)
+            copier = StepCopier(self.copier, self._budget)
             copier.start()
             self._had_step_copier = True
             self._step_copier = copier
@@ -578,7 +579,7 @@ class Run:
             self._report_foreign_checkpoint(step)
         if self._resumer is not None:
             self._resumer.report(step, "no later step is restored than the script's own checkpoint")
-        self._progress.finished = step - 1
+        self._progress.finished = self._progress.own_checkpoint = step - 1
         self._periodic.schedule_next()
         if self._random.reseeds:
             self._random.seed_all(step)
@@ -846,6 +847,7 @@ class Run:
             self._publishes = self._periodic.save(step, common=common)
         if self.copier.changes_between_steps:
             self._copy_early()
+        self._budget.settle(time.monotonic())
         if self._step_copier is not None and not self.not_saved:
             self._step_copier.step_ended(step)
         if self.copier.requested:

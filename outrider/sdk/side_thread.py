@@ -25,12 +25,15 @@ from dataclasses import dataclass
 from typing import Any, Final, TypedDict
 
 from outrider.protocol import cells, progress_page
-from outrider.protocol.area import LAST_CELLS, CopyArea, SharedFile
+from outrider.protocol.area import EACH_STEP, LAST_CELLS, CopyArea, Label, SharedFile
+from outrider.sdk import overhead
 from outrider.sdk.devices import graph_captures
 from outrider.sdk.log import warn_once
 from outrider.sdk.restore.replays import ReplayOrder
 from outrider.sdk.save.last_snapshot import LastSnapshot
+from outrider.sdk.save.memory_claims import local_ranks
 from outrider.sdk.save.snapshotter import RankContext, Snapshotter
+from outrider.sdk.save.steps_at_risk import NewestSteps, StepsAtRisk, steps_at_risk
 from outrider.sdk.settings import why_not_writable
 from outrider.sdk.watch.failures import PeerTimeout, SigtermListener, StallDetector
 from outrider.sdk.watch.stack_reporter import report_stacks
@@ -384,6 +387,7 @@ class SideThread(threading.Thread):
         #: The step at which a stall was copied.
         self._stall_copied_step = -1
         self._check_area_at = 0.0
+        self._has_other_nodes = self._identity.world > local_ranks()
 
     @property
     def node(self) -> str:
@@ -488,6 +492,7 @@ class SideThread(threading.Thread):
             self._follow_sigterm(self._sigterm_t, now)
         elif self._hold_until is not None:
             self._release_failed(self._hold_until, now)
+        self._context.budget.side_thread_seconds = overhead.python_seconds()
         self._write_page(now)
 
     # The agent.
@@ -729,6 +734,9 @@ class SideThread(threading.Thread):
             if done is not None:
                 self._ack_state = "done" if done else "failed"
         area = self._copier.area
+        copies = area.whole() if area else []
+        steps = {label.half: label.step for label in copies}
+        at_risk = self._steps_at_risk(area, copies)
         self._page.write(
             cells.SideCell(
                 beat_ns=int(now * 1e9),
@@ -737,13 +745,37 @@ class SideThread(threading.Thread):
                 pid=os.getpid(),
                 rank=self._identity.rank,
                 world=self._identity.world,
-                labels=area.steps() if area else (-1, -1),
+                labels=(steps.get(0, -1), steps.get(1, -1)),
                 situation=self._situation,
                 farewell=self._farewell,
                 exit_code=self._exit_code,
                 median_ns=self._stall.median_ns,
                 text=self._text,
+                overhead=self._context.budget.share,
+                rank_risk_steps=at_risk.rank if at_risk else None,
+                node_risk_steps=at_risk.node if at_risk else None,
             )
+        )
+
+    def _steps_at_risk(self, area: CopyArea | None, copies: list[Label]) -> StepsAtRisk | None:
+        """Return None for a job that is not saved: its own checkpoints are not known."""
+        identity = self._identity
+        if identity.root is None or self._copier.not_saved:
+            return None
+        progress = self._progress
+        finished = progress.completed
+        on_node = on_partner = -1
+        if area is not None and (self._has_agent_area or identity.copies):
+            on_node = next((label.step for label in copies if label.cause == EACH_STEP), -1)
+            if area.sent_step <= finished:  # a later one is of an earlier run of this process
+                on_partner = area.sent_step
+        on_disk = max(self._snapshotter.written, progress.restored_on_disk, progress.own_checkpoint)
+        return steps_at_risk(
+            NewestSteps(finished, on_node, on_partner, on_disk),
+            self._context.holders,
+            slot=identity.slot,
+            world=identity.world,
+            has_other_nodes=self._has_other_nodes,
         )
 
 

@@ -2,7 +2,7 @@
 
 from typing import Final
 
-#: Largest share of the training's time that copies after each step may cost.
+#: Largest share of the training's time that the SDK's threads and copies may cost.
 OVERHEAD_SHARE: Final = 0.01
 #: The longest interval, in steps.
 INTERVAL_MAX: Final = 1024
@@ -19,9 +19,20 @@ def copy_cost_seconds(copy_seconds: float, free_seconds: float, python_seconds: 
     return max(0.0, copy_seconds - free_seconds) + python_seconds
 
 
-def copy_interval(cost_seconds: float, stay_seconds: float, step_seconds: float) -> int:
+def share_for_copies(required_share: float) -> float:
+    """Return what is left of the budget after the work that cannot be left out.
+
+    It is at least half, or a job with frequent snapshots would have no copies in between.
+    """
+    return max(OVERHEAD_SHARE - required_share, OVERHEAD_SHARE / 2)
+
+
+def copy_interval(
+    cost_seconds: float, stay_seconds: float, step_seconds: float, required_share: float = 0.0
+) -> int:
     """Return the interval at which copies keep the budget, and stay until the agent has them."""
-    return interval_for(max(cost_seconds / OVERHEAD_SHARE, stay_seconds), step_seconds)
+    earning_seconds = cost_seconds / share_for_copies(required_share)
+    return interval_for(max(earning_seconds, stay_seconds), step_seconds)
 
 
 def interval_for(seconds: float, step_seconds: float) -> int:

@@ -8,7 +8,7 @@ import torch
 from device_steps import eventually, in_thread
 from either_device import CountingJob
 
-from outrider.sdk.save import step_copier
+from outrider.sdk import overhead
 from outrider.snapshots.copy_intervals import OVERHEAD_SHARE
 
 pytestmark = pytest.mark.real
@@ -16,7 +16,7 @@ pytestmark = pytest.mark.real
 
 def test_one_ranks_stream_waits_for_slow_copies_only_within_the_budget(tmp_path: Path) -> None:
     copy_seconds = 0.4
-    step_copier._FIRST_SECONDS = 1.0
+    overhead.FIRST_SECONDS = 1.0
     job = CountingJob(tmp_path, each_step=True)
     stub_control.limit_bandwidth(job.model.weight.nbytes / copy_seconds)
     begin, end = (torch.cuda.Event(enable_timing=True) for _ in range(2))
@@ -26,7 +26,7 @@ def test_one_ranks_stream_waits_for_slow_copies_only_within_the_budget(tmp_path:
         torch.cuda.current_stream().synchronize()
     end.record()
     end.synchronize()
-    budget = step_copier._FIRST_SECONDS + OVERHEAD_SHARE * begin.elapsed_time(end) / 1e3
+    budget = overhead.FIRST_SECONDS + OVERHEAD_SHARE * begin.elapsed_time(end) / 1e3
     eventually(job.run.copier.newest)
     # A copy may begin before the one before it has been paid for.
     assert stub_control.waited_seconds() <= budget + 2 * copy_seconds
@@ -41,7 +41,7 @@ def test_the_python_time_of_copies_is_paid_from_the_budget(tmp_path: Path) -> No
     for _ in range(3):
         job.step()
     job.run.close()
-    assert copier._credit < -3000
+    assert job.run._budget.credit_seconds < -3000
     assert copier.wanted_interval() > 1
 
 
@@ -56,7 +56,7 @@ def test_python_runs_on_while_a_query_waits_for_the_drivers_lock(tmp_path: Path)
 
 
 def test_steps_and_their_copies_ask_no_event_under_the_interpreters_lock(tmp_path: Path) -> None:
-    step_copier._FIRST_SECONDS = 600.0
+    overhead.FIRST_SECONDS = 600.0
     job = CountingJob(tmp_path, each_step=True)
     for number in range(4):
         job.step(lambda: stub_control.work(0.01))

@@ -17,7 +17,8 @@ from drills.accelerator.runtime import RUNTIME
 from drills.accelerator.sdk_schedules import plain, play_seeds
 from drills.accelerator.watchdog import ErrorHandling
 from outrider.protocol.area import EACH_STEP
-from outrider.sdk.save import device_steps, step_copier
+from outrider.sdk import overhead
+from outrider.sdk.save import device_steps
 from outrider.sdk.save.device_steps import DeviceSteps
 from outrider.sdk.settings import Limits, RankIdentity, RunOptions
 from outrider.snapshots.errors import SnapshotError
@@ -68,7 +69,7 @@ class Job:
 
     def copy_each_step(self) -> None:
         """Begin copies after each step, which the host's passes leave ample time for."""
-        step_copier._FIRST_SECONDS = 600.0
+        overhead.FIRST_SECONDS = 600.0
         self.run.copier.steps.free_seconds = lambda: 3600.0
         self.run._has_keeper = lambda: True
         self.run._on_compared(Holders(step=0, first=(0,), copied=frozenset({0}), every=1))
@@ -197,7 +198,7 @@ def test_the_optimizer_follows_a_copy_that_the_host_has_not_waited_for(tmp_path:
     with control.Hold(stream._stream):
         job.step()
         checked.wait()
-        job.run._step_copier._credit = 0.0
+        job.run._budget.credit_seconds = 0.0
         job.run._step_copier._copy_seconds = 10**6  # so the next step is not copied
         job.step()
         moved.set()

@@ -157,3 +157,15 @@ def _page(site: Site) -> str:
         f"http://127.0.0.1:{site.metrics_port}/metrics", timeout=10
     ) as answer:
         return str(answer.read().decode())
+
+
+def test_overhead_and_steps_at_risk_are_those_of_the_worst_rank() -> None:
+    bench = Bench()
+    bench.observe("step", 1, 0)
+    assert bench.read("outrider_job_overhead_ratio") is None
+    assert bench.read("outrider_job_steps_at_risk") is None
+    bench.observe("step", 2, 0, overhead=0.004, rank_risk_steps=2, node_risk_steps=0)
+    bench.observe("step", 2, 1, overhead=0.009, rank_risk_steps=1, node_risk_steps=17)
+    assert bench.read("outrider_job_overhead_ratio") == 0.009
+    assert bench.read("outrider_job_steps_at_risk", lost="rank") == 2
+    assert bench.read("outrider_job_steps_at_risk", lost="node") == 17

@@ -301,6 +301,7 @@ def test_a_slow_path_sends_agreed_steps_from_copies_that_the_node_holds(tmp_path
     pair.sender.send_new()
     agreed = [8, 12] if steps.step == 1 else [8, 14]
     assert pair.kept() == {step: b"state %02d" % step for step in agreed}
+    assert pair.area.sent_step == agreed[-1]
     for step in agreed:
         held = fetch_copy(f"127.0.0.1:{home.port}", "ab12", "j", 3, range(step + 1))
         assert held == b"state %02d" % step
@@ -318,7 +319,9 @@ def test_local_copies_wait_for_the_network_only_if_they_cannot_be_held(
     if has_terms:
         pair.area.set_send_every(0)
     pair.copy(4, b"x" * 5000)
+    assert pair.area.sent_step == -1
     assert sender.send_new() == 1
+    assert pair.area.sent_step == 4
     assert pair.area.round_seconds >= 0.099
     assert pair.area.transfer_seconds == (pair.area.round_seconds if thinned else 0)
 

@@ -131,6 +131,9 @@ def agent_page(node: str, now: Callable[[], float]) -> MetricsPage:
             "tokens": 8.0,
             "unchanged": 0,
             "reference_loss": 2.9,
+            "overhead": 0.004,
+            "rank_risk_steps": 1,
+            "node_risk_steps": 2,
         }
         tell("step", step, **figures)
         for state in ("begin", "staged", "committed", "failed", "restored"):

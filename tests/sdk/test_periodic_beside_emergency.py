@@ -33,7 +33,7 @@ def reported(context):
     [("publish", 0.2, []), ("copy", 0.2, ["begin"]), ("publish", 3600.0, ["failed"])],
 )
 def test_it_waits_for_the_side_threads_copy(context, cause, copy_seconds, states):
-    def copy(_cause, *, seconds, queue_seconds):
+    def copy(_cause, *, seconds, queue_seconds, charge):
         if seconds + queue_seconds < copy_seconds:
             raise SnapshotError("another copy is being made")
         return Label(half=0, step=4, cause=cause)

@@ -5,11 +5,15 @@ from unittest import mock
 
 import pytest
 import torch
+from sdk_fakes import until
 
 import outrider
+from collectors.agent.ranks import ProgressReporter
+from outrider.protocol import progress_page
 from outrider.protocol.area import EACH_STEP
+from outrider.sdk import overhead
 from outrider.sdk.devices import device
-from outrider.sdk.save import step_copier, writer_threads
+from outrider.sdk.save import writer_threads
 from outrider.sdk.save.copier import DoubtedStepError
 from outrider.sdk.settings import Limits, RankIdentity, RunOptions
 from outrider.snapshots.replicas import Holders
@@ -66,7 +70,7 @@ class Job:
 
 @pytest.fixture
 def job(tmp_path, monkeypatch):
-    monkeypatch.setattr(step_copier, "_FIRST_SECONDS", 600.0)
+    monkeypatch.setattr(overhead, "FIRST_SECONDS", 600.0)
     found = Job(tmp_path)
     with found.run:
         yield found
@@ -84,7 +88,7 @@ def test_the_last_two_steps_that_are_due_are_kept(job, every, accumulate, steps)
 
 @pytest.mark.parametrize("options", [{"shards": 2}, {"always_copy": True}])
 def test_the_first_steps_are_copied_before_the_ranks_are_compared(tmp_path, monkeypatch, options):
-    monkeypatch.setattr(step_copier, "_FIRST_SECONDS", 600.0)
+    monkeypatch.setattr(overhead, "FIRST_SECONDS", 600.0)
     job = Job(tmp_path, world=2, **options)
     with job.run:
         job.train(2)
@@ -150,3 +154,35 @@ def test_a_run_ends_only_when_its_threads_have_left_torch(job, monkeypatch, busy
     threading.Timer(0.3, go_on.set).start()
     job.run.close()
     assert go_on.is_set()
+
+
+def test_a_step_carries_the_overhead_and_what_a_fault_would_cost(tmp_path, monkeypatch):
+    monkeypatch.setattr(overhead, "FIRST_SECONDS", 600.0)
+    monkeypatch.setattr(overhead, "python_seconds", lambda: side_thread_seconds)
+    monkeypatch.setenv("OUTRIDER_LOCAL_DIR", str(tmp_path))
+    side_thread_seconds = 0.0
+    model = torch.nn.Linear(2, 2)
+    optimizer = torch.optim.SGD(model.parameters())
+    (area := tmp_path / "area").touch()
+    place = RankIdentity(root=tmp_path, copies=str(area))
+    plan = RunOptions(limits=Limits(stall_seconds=600, publish_seconds=0))
+
+    def reported():
+        page = progress_page.Reader(run._progress.memory)
+        reporter = ProgressReporter({"node": "n1", "job": "j1", "rank": 0}, {}, 0.0)
+        return reporter.update(page.trainer(), page.side(), 0.0)[0].data
+
+    with outrider.attach(model=model, optimizer=optimizer, place=place, plan=plan) as run:
+        run.continue_from(10)
+        for number in range(10, 13):
+            with run.step():
+                optimizer.step()
+            until(lambda number=number: run.copier.newest(number))
+            side_thread_seconds += 1e6
+            until(lambda: run._budget.side_thread_seconds == side_thread_seconds)  # noqa: B023
+        until(
+            lambda: (
+                reported().get("rank_risk_steps") == 0 and reported().get("node_risk_steps") == 3
+            )
+        )
+        until(lambda: reported().get("overhead", 0) > 1)

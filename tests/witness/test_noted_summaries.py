@@ -7,6 +7,7 @@ import pytest
 from msgspec.structs import replace
 
 from detectors.ledger.sqlite import SqliteLedger
+from detectors.ledger.views import SavingCosts
 from detectors.witness.api.agents import SignalIntake, pass_on
 from detectors.witness.local_state.acknowledged import AcknowledgedStore
 from detectors.witness.local_state.journal import merge
@@ -44,7 +45,7 @@ def pair(tmp_path: Path, clock: ManualClock) -> tuple[Witness, Witness]:
     return make_witness(tmp_path / "whole", clock), make_witness(tmp_path / "single", clock)
 
 
-def steps_of(node: str, step: int, now: float) -> Signal:
+def steps_of(node: str, step: int, now: float, more=lambda rank: {}) -> Signal:
     first = 2 * NODES.index(node)
     (summary,) = summarize(
         Signal(
@@ -54,7 +55,9 @@ def steps_of(node: str, step: int, now: float) -> Signal:
             job="j",
             rank=rank,
             value=step,
-            data=START | {"step_s": 4.0, "compute_s": 1 + rank / 99, "data_s": 0.1, "loss": 2.5},
+            data=START
+            | {"step_s": 4.0, "compute_s": 1 + rank / 99, "data_s": 0.1, "loss": 2.5}
+            | more(rank),
         )
         for rank in (first, first + 1)
     )
@@ -85,6 +88,29 @@ async def test_journal_charts_and_counts_are_the_same(pair, clock) -> None:
     ours, theirs = (one.recent_state.jobs["j"] for one in pair)
     assert (ours.points, ours.work.columns) == (theirs.points, theirs.work.columns)
     assert await trace(whole) == await trace(single)
+
+
+def test_a_job_has_the_recent_costs_of_its_worst_ranks(pair, clock) -> None:
+    whole, single = pair
+
+    def report(step: int, more) -> list[SavingCosts]:
+        clock.advance(30.0)
+        for node in NODES:
+            summary = steps_of(node, step, clock.monotonic(), more)
+            whole._judge(node, summary)
+            pass_on(single._on_signal, single.rights, node, summary)
+        return [witness.recent_state.job_states()["j"].saving for witness in pair]
+
+    def with_outliers(rank: int) -> dict[str, float]:
+        overhead = 0.02 if rank == 5 else 0.004
+        return {"overhead": overhead, "rank_risk_steps": 1, "node_risk_steps": 9 * (rank == 3)}
+
+    assert not any(report(0, lambda _: {}))
+    worst = SavingCosts(overhead=0.02, rank_risk_steps=1, node_risk_steps=9)
+    assert report(1, with_outliers) == [worst, worst]
+    assert report(2, lambda _: with_outliers(0)) == [worst, worst]
+    usual = SavingCosts(overhead=0.004, rank_risk_steps=1, node_risk_steps=0)
+    assert report(3, lambda _: with_outliers(0)) == [usual, usual]
 
 
 @pytest.mark.parametrize(

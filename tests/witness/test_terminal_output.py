@@ -45,3 +45,11 @@ def test_an_incident_shows_its_whole_outage_and_who_was_not_notified(
         "incident.confirmed: not sent, no target handles it",
         "job.restart.requested to slurm: done, 1 attempt",
     ]
+
+
+def test_status_shows_what_saving_and_a_fault_cost(capsys: pytest.CaptureFixture[str]) -> None:
+    saving = {"overhead": 0.0042, "rank_risk_steps": 1, "node_risk_steps": 17}
+    print_status(read_view(StatusView, {"jobs": {"a": {"saving": saving}, "b": {}}}))
+    assert [line.strip() for line in capsys.readouterr().out.splitlines() if "saving" in line] == [
+        "overhead of saving 0.4 %; a killed rank would cost 1 step, a lost node 17 steps"
+    ]

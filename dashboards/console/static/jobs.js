@@ -88,6 +88,8 @@ export function JobPage({ name }) {
     [t("phase"), t(text(job.phase) || "unknown")], [t("step"), job.step === null ? t("unknown") : job.step], [t("loss"), figure(job.loss)],
     [t("step time"), stepTime(job)], [t("attempt"), job.attempt], [t("ranks"), job.ranks],
     [t("last step"), job.wall ? ago(job.wall) : t("unknown")], [t("age"), age(job)], [t("goodput"), percent(job.goodput)],
+    ...(job.saving ? [[t("overhead of saving"), percent(job.saving.overhead)],
+      [t("steps lost with a rank"), job.saving.rank_risk_steps ?? t("unknown")], [t("steps lost with a node"), job.saving.node_risk_steps ?? t("unknown")]] : []),
   ];
   const about = sorted([...state.incidents.values()].filter((incident) => concerns(incident, job)));
   return html`<p class="crumb"><a href="#/jobs">${t("Jobs")}</a> › ${text(job.job)}</p><h1><${Chip} state=${job.state} /> ${t("Job")} ${text(job.job)}</h1>

@@ -204,7 +204,13 @@ class Copier:
         return area
 
     def copy(
-        self, cause: str, *, seconds: float, queue_seconds: float = 0.0, is_last: bool = False
+        self,
+        cause: str,
+        *,
+        seconds: float,
+        queue_seconds: float = 0.0,
+        is_last: bool = False,
+        charge: Callable[[float], None] = lambda _: None,
     ) -> Label:
         """Return a complete copy of the last finished step, made now unless there is one.
 
@@ -215,6 +221,7 @@ class Copier:
             seconds: how long to try while the state is changing. 0, for the training thread: once.
             queue_seconds: how much longer to wait for another thread's copy.
             is_last: the run ends, and the training thread calls.
+            charge: gets the seconds that it took, without the wait for a device that had work.
 
         Raises:
             SnapshotError: there is nothing to save yet, the state kept changing, or it cannot be
@@ -227,8 +234,10 @@ class Copier:
             raise SnapshotError("the device has not finished the step")
         if is_last and not self._device.mark().wait(self.patience_seconds()):
             raise SnapshotError("the device has not finished what followed the step")
-        deadline = time.monotonic() + seconds
+        began = time.monotonic()
+        deadline = began + seconds
         if not self._lock.acquire(timeout=seconds + queue_seconds):
+            charge(time.monotonic() - began)
             raise SnapshotError("another copy is being made")
         try:
             self._accept_doubted()
@@ -250,6 +259,7 @@ class Copier:
                 time.sleep(_CHANGING_PAUSE_SECONDS)
         finally:
             self._lock.release()
+            charge(time.monotonic() - began)
 
     def copy_after_step(
         self, step: int, cause: str, on_launched: Callable[[], None]

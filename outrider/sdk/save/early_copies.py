@@ -11,22 +11,18 @@ from typing import Final
 from outrider.protocol.area import EACH_STEP
 from outrider.sdk.log import info
 from outrider.sdk.save.snapshotter import EARLY, RankContext
-from outrider.sdk.save.step_copier import WAIT_SHARE, StepCopier
+from outrider.sdk.save.step_copier import StepCopier
 from outrider.snapshots.errors import SnapshotError
 
-#: What the copies may take beyond their share of the training's time.
-_FIRST_SECONDS: Final = 2.0
 #: For a copy that another thread is making.
 _QUEUE_SECONDS: Final = 10.0
 
 
 class EarlyCopies:
-    """Copies for which the training waits; none begins once they have used their share of time."""
+    """Copies for which the training waits; none begins while the budget has a debt."""
 
     def __init__(self, context: RankContext) -> None:
         self._context = context
-        self._began = time.monotonic()
-        self._spent_seconds = 0.0
 
     def copy(self, step_copier: StepCopier | None) -> None:
         """Copy the last step if this rank would have to save it. Between two steps.
@@ -43,15 +39,14 @@ class EarlyCopies:
             is_needed = step % step_copier.every == 0  # ranks must have copies of the same steps
         else:
             is_needed = context.identity.slot in context.holders.writers()
-        now = time.monotonic()
-        allowed_seconds = _FIRST_SECONDS + WAIT_SHARE * (now - self._began)
-        if not is_needed or self._spent_seconds > allowed_seconds:
+        context.budget.settle(time.monotonic())
+        if not is_needed or context.budget.credit_seconds < 0:
             return
         try:
             copier.drop()  # or this copy would need memory of its own
             cause = EARLY if step_copier is None else EACH_STEP
-            copier.copy(cause, seconds=0, queue_seconds=_QUEUE_SECONDS)
+            copier.copy(
+                cause, seconds=0, queue_seconds=_QUEUE_SECONDS, charge=context.budget.charge
+            )
         except (SnapshotError, RuntimeError) as error:  # RuntimeError: of an attached object
             info(f"step {step} was not copied in advance: {error}")
-        finally:
-            self._spent_seconds += time.monotonic() - now

@@ -60,7 +60,7 @@ class MemoryClaim:
                 self._check(more_bytes, pending, held + held_bytes)
                 self._record(more_bytes, held_bytes)
         except OSError:  # without the files, every rank of the node may be asking for as much
-            others = _local_ranks() - 1
+            others = local_ranks() - 1
             self._check(more_bytes, others * more_bytes, (others + 1) * held_bytes)
 
     def settle(self, held_bytes: int) -> None:
@@ -127,7 +127,7 @@ def _try_lock(file: io.FileIO) -> bool:
     return True
 
 
-def _local_ranks() -> int:
+def local_ranks() -> int:
     """Return the ranks on this node; those of a usual one if the launcher does not say."""
     for name in ("LOCAL_WORLD_SIZE", "SLURM_NTASKS_PER_NODE"):
         if (text := os.environ.get(name, "")).isdecimal():

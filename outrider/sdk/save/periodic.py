@@ -212,7 +212,12 @@ class PeriodicSnapshots:
         identity = context.identity
         try:
             cause = EACH_STEP if self.copies_each_step else "periodic"
-            label = context.copier.copy(cause, seconds=0, queue_seconds=_QUEUE_SECONDS)
+            label = context.copier.copy(
+                cause,
+                seconds=0,
+                queue_seconds=_QUEUE_SECONDS,
+                charge=context.budget.charge_required,
+            )
         except DoubtedStepError as doubt:
             self._leave_out(step, str(doubt))
             return

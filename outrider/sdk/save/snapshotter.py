@@ -7,13 +7,14 @@ of the result, also of that of a periodic snapshot.
 import contextlib
 import time
 from collections.abc import Callable, Iterable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any, Final, NotRequired, Protocol, TypedDict
 
 from outrider.protocol.area import Label
 from outrider.protocol.cells import CommandCell
 from outrider.protocol.copy_wire import fetch_copy
 from outrider.sdk.log import info, warn_once
+from outrider.sdk.overhead import OverheadBudget
 from outrider.sdk.save.copier import Copier, DoubtedStepError, StateChangingError
 from outrider.sdk.save.launcher_area import claim_for
 from outrider.sdk.save.memory_claims import NoMemoryError
@@ -71,6 +72,7 @@ class RankContext:
     copier: Copier
     writer: SnapshotWriter
     notify: NotifySnapshot
+    budget: OverheadBudget = field(default_factory=OverheadBudget)
 
 
 class Snapshotter:

@@ -2,36 +2,32 @@
 
 The copy goes into memory of the node's agent or launcher, and survives the rank. It is made beside
 the next forward and backward pass, which only read parameters and moments; `before_optimizer` waits
-for its end, on a GPU for its launch only. One budget of `WAIT_SHARE` of the time, and
-`_FIRST_SECONDS` more, pays for the waits of the host, those of the device, and this thread's Python
-time beside a GPU. A copy that it cannot pay for is left out. Several ranks also agree to copy every
-2, 4, 8, .. steps, so that they have copies of the same steps.
+for its end, on a GPU for its launch only. The rank's budget (`outrider.sdk.overhead`) pays for
+the waits of the host, those of the device, and this thread's Python time beside a GPU. A copy that
+it cannot pay for is left out. Several ranks also agree to copy every 2, 4, 8, .. steps, so that
+they have copies of the same steps.
 
 On a device a copy begins when the device has finished the step, so a step that hangs costs no older
 copy. A host that is ahead does not wait for that if a forward and a backward pass leave ample time
 for the copy. Otherwise it does. That costs nothing, and is not counted, while the device has work.
 """
 
-import collections
 import contextlib
 import math
 import os
 import queue
-import resource
 import threading
 import time
 from collections.abc import Callable
 from typing import Final, NamedTuple
 
 from outrider.protocol.area import EACH_STEP
+from outrider.sdk import overhead
 from outrider.sdk.log import info, warn_once
 from outrider.sdk.save.copier import Copier, DoubtedStepError
 from outrider.snapshots import copy_intervals
 from outrider.snapshots.errors import SnapshotError
 
-WAIT_SHARE: Final = copy_intervals.OVERHEAD_SHARE
-#: What may be waited at first, while the interval is not known yet. Seconds.
-_FIRST_SECONDS: Final = 2.0
 #: Longer than any copy takes.
 _CLOSE_SECONDS: Final = 60.0
 #: Other devices may copy on the calling thread, whose processor time then is not Python's.
@@ -54,15 +50,19 @@ class _Request(NamedTuple):
 class StepCopier(threading.Thread):
     """Copies of one rank's state after each step.
 
+    Args:
+        budget: which the caller settles before each `step_ended`; None: nothing is ever paid.
+
     Attributes:
         every: a copy is made after each step whose number is divisible by this; if the optimizer
             did not run in it, after the next in which it does.
         send_every: the same for the copies that the agent sends to another node; 0: all.
     """
 
-    def __init__(self, copier: Copier) -> None:
+    def __init__(self, copier: Copier, budget: overhead.OverheadBudget | None = None) -> None:
         super().__init__(name="outrider-copier", daemon=True)
         self._copier = copier
+        self._budget = budget or overhead.OverheadBudget()
         self._device = copier.steps.device
         self._requests: queue.SimpleQueue[_Request | None] = queue.SimpleQueue()
         #: That of the newest request.
@@ -75,10 +75,6 @@ class StepCopier(threading.Thread):
         self.send_every = 0
         self._began = 0.0
         self._has_waited = True
-        #: Seconds that copies may still cost. Only the training thread changes it.
-        self._credit = _FIRST_SECONDS
-        #: What finished copies have cost beside the host's waits, until the credit has paid for it.
-        self._unpaid: collections.deque[float] = collections.deque()
         #: Moving averages, seconds: a copy, and the time between a step's end and the optimizer.
         self._copy_seconds = 0.0
         self._free_seconds = 0.0
@@ -91,20 +87,16 @@ class StepCopier(threading.Thread):
         """Begin to copy the state at the end of `step`, if it is due."""
         now = time.monotonic()
         last = step - 1 if self._last_step is None else self._last_step
-        while self._unpaid:
-            self._credit -= self._unpaid.popleft()
         if self._began:
             seconds = now - self._began
             self._step_seconds = _average(self._step_seconds, seconds / (step - last or 1))
-            # Bounded, or a copy that hangs could use up what a whole day has earned.
-            if self._credit < _FIRST_SECONDS + 2 * (self._copy_seconds + self._python_seconds):
-                self._credit += WAIT_SHARE * seconds
+        self._budget.reserve_seconds = 2 * (self._copy_seconds + self._python_seconds)
         self._began = now
         self._has_waited = False
         self._last_step = step
         self._steps += step - last
         every = self.every
-        affordable = self._cost_seconds() <= max(0.0, self._credit)
+        affordable = self._cost_seconds() <= max(0.0, self._budget.credit_seconds)
         if step // every > last // every and affordable and self._requests.qsize() < _REQUESTS_MAX:
             self._copying = threading.Lock()
             self._copying.acquire()
@@ -128,9 +120,9 @@ class StepCopier(threading.Thread):
                     return
             now = time.monotonic()
         if copying.locked():
-            if copying.acquire(timeout=max(0.0, self._credit)):
+            if copying.acquire(timeout=max(0.0, self._budget.credit_seconds)):
                 copying.release()
-            self._credit -= time.monotonic() - now
+            self._budget.charge(time.monotonic() - now)
 
     def _may_go_ahead(self) -> bool:
         """Return whether the device has yet to begin passes that take far longer than a copy."""
@@ -141,7 +133,7 @@ class StepCopier(threading.Thread):
     # For any thread.
 
     def wanted_interval(self) -> int:
-        """Return the interval at which copies cost at most `WAIT_SHARE` of the time.
+        """Return the interval at which copies keep the budget.
 
         It is also long enough for the agent to take a copy that goes to another node.
         """
@@ -149,10 +141,13 @@ class StepCopier(threading.Thread):
             return 1
         area = self._copier.area
         cost = self._cost_seconds()
-        if cost * self._steps <= self._credit / 2:  # the ranks agree again after as many steps
+        # The ranks agree again after as many steps.
+        if cost * self._steps <= self._budget.credit_seconds / 2:
             cost = 0.0
         stay = area.transfer_seconds if area else 0.0
-        return copy_intervals.copy_interval(cost, stay, self._step_seconds)
+        return copy_intervals.copy_interval(
+            cost, stay, self._step_seconds, self._budget.required_share
+        )
 
     def wanted_send_interval(self) -> int:
         """Return the interval at which the agent can send the copies of all its ranks."""
@@ -206,7 +201,7 @@ class StepCopier(threading.Thread):
             label = self._copier.copy_after_step(step, EACH_STEP, on_launched)
         finally:
             python_seconds = self._python_clock() - python_began
-            self._unpaid.append(python_seconds)
+            self._budget.charge(python_seconds)
         seconds = time.monotonic() - began
         self._python_seconds = _average(self._python_seconds, python_seconds)
         if (area := self._copier.area) is not None:
@@ -220,14 +215,13 @@ class StepCopier(threading.Thread):
             self._free_seconds = _average(self._free_seconds, free)
         if label is not None and self._is_on_gpu() and not steps.holds(step):
             # The device came to the optimizer before the copy ended, and has waited for it.
-            self._unpaid.append(max(0.0, seconds - (free if math.isfinite(free) else 0.0)))
+            self._budget.charge(max(0.0, seconds - (free if math.isfinite(free) else 0.0)))
 
     def _is_on_gpu(self) -> bool:
         return self._device.first is not None and self._device.first.type in _GPU_TYPES
 
     def _python_clock(self) -> float:
-        """Return this thread's time in user mode; the kernel's goes into allocating the area."""
-        return resource.getrusage(resource.RUSAGE_THREAD).ru_utime if self._is_on_gpu() else 0.0
+        return overhead.python_seconds() if self._is_on_gpu() else 0.0
 
 
 def _average(before: float, value: float) -> float:

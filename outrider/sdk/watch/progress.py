@@ -56,6 +56,7 @@ class Progress:
         page: writer of the host's progress; on the CPU that is the one that the agent sees.
         finished: the host's last step, also if an earlier attempt finished it; -1: none.
         restored_on_disk: the restored step, if the shared folder has its snapshot; -1: none.
+        own_checkpoint: the last step in the script's checkpoint that was loaded; -1: none.
         boundary: state at the end of the last step that can be saved.
         failure: the exception that left a step.
         released: set when the training thread may let that exception end the process.
@@ -67,6 +68,7 @@ class Progress:
         self.page = progress_page.Writer(self.memory)
         self.finished = -1
         self.restored_on_disk = -1
+        self.own_checkpoint = -1
         self.boundary = Boundary()
         self.failure: StepFailure | None = None
         self.ending = False

@@ -30,7 +30,7 @@ def run_rank(command, setup, environment, options, pace, log):
 
     import outrider
     from outrider.integrations.hooks import call_after
-    from outrider.sdk import attaching, settings
+    from outrider.sdk import attaching, overhead, settings
     from outrider.sdk.save import step_copier
 
     die_with_parent(os.getppid())
@@ -58,7 +58,7 @@ def run_rank(command, setup, environment, options, pace, log):
     if setup:
         framework.prepare(record)
     if "COPY_EVERY_STEP" in environment:  # however busy the machine is
-        step_copier._FIRST_SECONDS = 600.0
+        overhead.FIRST_SECONDS = 600.0
         step_copier.copy_intervals.INTERVAL_MAX = 1
     if "SEND_EVERY" in environment:  # as on a slow network
         step_copier.StepCopier.wanted_send_interval = lambda _: int(environment["SEND_EVERY"])
