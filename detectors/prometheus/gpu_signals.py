@@ -29,6 +29,8 @@ from outrider.signals import STORE, Signal, SignalData
 SOURCE: Final = STORE
 #: Gauges that say most about a GPU that is held back, for evidence.
 _QUOTED: Final = ("throttle", "sm_mhz", "temp_c")
+#: Gauges that tell a slow GPU from one that is hot, or at its power limit under another load.
+_EXPLAIN_CLOCK: Final = frozenset({"throttle", "temp_c", "power_w"})
 #: States among the counters.
 _FLAGS: Final = frozenset({"remap_pending", "remap_failed"})
 
@@ -145,6 +147,8 @@ class GpuSignals:
             and track.channel not in self._last_xids
         ]
         self._zero_begins = {t for t, value in first_points if value == 0}
+        measures = {track.channel.measure for gpu in gpus for track in gpu.tracks}
+        required = _EXPLAIN_CLOCK & measures if is_partial else frozenset()
         for gpu in gpus:
             times = max(gpu.gauge_times(), key=len, default=scrapes)
             # A GPU that falls off the bus has no gauges in the scrape of its Xid.
@@ -161,7 +165,7 @@ class GpuSignals:
                 elif track.channel.form is Form.GPU_COUNTER:
                     yield from self._counter(gpu, track, boots)
             if with_gauges:
-                yield from self._states(gpu)
+                yield from self._states(gpu, required)
             yield from self._width(gpu, gpus)
         yield from self._count(gpus, is_partial)
         if with_gauges:
@@ -263,7 +267,14 @@ class GpuSignals:
             signal = self._signal(gpu.labels, t, kind, data)
             yield Reading(signal, text, channel, is_count=True, channel=channel)
 
-    def _states(self, gpu: Gpu) -> Iterator[Reading]:
+    def _states(self, gpu: Gpu, required: frozenset[str]) -> Iterator[Reading]:
+        """Yield the GPU's state at each scrape.
+
+        Args:
+            required: gauges that the store may have left out. The rules would take their absence
+                for a GPU that is neither hot nor throttled, so a state without one of them is
+                reported only if it names a fault by itself.
+        """
         gauges = [one for one in gpu.tracks if one.channel.form is Form.GPU_GAUGE]
         by_time: dict[float, SignalData] = {}
         for track in gauges:
@@ -298,6 +309,8 @@ class GpuSignals:
                     reasons.append("thermal_violation")
                 thermal.value = held
                 thermal.t = held_t
+            if not (required <= values.keys() or reasons or values.get("recovery_action")):
+                continue
             if not values.keys().isdisjoint(("throttle", "thermal_ns", *REASON_SERIES)):
                 data["throttle"] = reasons
             text = ", ".join(f"{text} {values[name]:g}" for name, text in quoted if name in values)

@@ -149,6 +149,10 @@ class NodeNames:
                     found[node].append(series)
         return dict(found)
 
+    def is_named_after_exporter(self, node: str) -> bool:
+        """Return whether a node has the name of a pod or container, for lack of a better one."""
+        return node in self._resolved().named_after_exporter
+
     def notes(self, nodes: Iterable[str]) -> list[str]:
         """Return how some nodes were named, and where their labels disagree."""
         resolution, chosen = self._resolved(), set(nodes)
@@ -182,6 +186,7 @@ class _Resolution:
     Attributes:
         evidence: node -> what has named it.
         doubts: what must be said about the labels of some nodes -> those nodes.
+        named_after_exporter: nodes whose name is probably that of a pod or container.
     """
 
     def __init__(
@@ -210,6 +215,7 @@ class _Resolution:
                 self._at_address[source.target.address.lower()].append(source)
         self.doubts: dict[str, set[str]] = defaultdict(set)
         self.evidence: dict[str, str] = {}
+        self.named_after_exporter: set[str] = set()
         self._by_target: dict[Target, dict[str, str]] = {}
         self._nodes: dict[_Source, str] = {}
         #: Other names of the machines with GPUs.
@@ -287,6 +293,7 @@ class _Resolution:
             if self._spelled(best[source].name) != node and not best[source].is_missing:
                 doubt = "the same GPU UUIDs have several names, and count as one machine"
                 self.doubts[doubt].add(node)
+        self._note_exporters_names(taken)
         self._aliases = _unique(
             (name.lower(), self._nodes[source])
             for source in sources
@@ -294,6 +301,22 @@ class _Resolution:
             if not self._is_shared(label, name)
         )
         self._alias_spellings = HostNames(self._aliases)
+
+    def _note_exporters_names(self, taken: Mapping[_Source, _Name]) -> None:
+        """Note unconfirmed names that look generated, or whose label is wrong on other sources."""
+        overruled = {
+            f"the label {label.lower()}"
+            for source in taken
+            for label, name in source.claims()
+            if label.lower() in EXPORTER_LABELS and self._spelled(name) != self._nodes[source]
+        }
+        self.named_after_exporter = {
+            self._nodes[source]
+            for source, name in taken.items()
+            if name.is_unconfirmed
+            and (name.is_generated or name.evidence.lower() in overruled)
+            and self._nodenames.find(name.name) is None
+        }
 
     def _one_name(
         self, group: list[_Source], best: Mapping[_Source, _Name]

@@ -140,3 +140,15 @@ def test_a_chosen_label_that_names_no_node_is_reported(label: str, is_noted: boo
     names = NodeNames(node_label=label)
     names.learn({"instance": "10.0.0.1:9400", "Hostname": "n1", "UUID": "GPU-1"}, has_gpus=True)
     assert any("has named no node" in note for note in names.notes(["n1"])) == is_noted
+
+
+@pytest.mark.parametrize(("first", "is_suspect"), [("metrics-one", True), ("gpu-1", False)])
+def test_a_label_that_is_wrong_on_one_machine_is_suspect_where_nothing_confirms_it(
+    first: str, is_suspect: bool
+) -> None:
+    names = NodeNames()
+    with_gpus(names, "a", instance="10.0.0.1:9400", Hostname=first)
+    host(names, "gpu-1", instance="10.0.0.1:9100")
+    with_gpus(names, "b", instance="10.0.0.2:9400", Hostname="second")
+    assert not names.is_named_after_exporter("gpu-1")
+    assert names.is_named_after_exporter("second") == is_suspect

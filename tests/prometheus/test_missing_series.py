@@ -276,3 +276,16 @@ def test_an_exporter_is_blind_only_while_its_values_stay_away() -> None:
         signals.read([gpu(0, (start, end), value=value)])
         reasons.append(bool(signals.gpu_blind_reason))
     assert reasons == [False, True, False]
+
+
+@pytest.mark.parametrize(
+    ("has_temperature", "is_partial", "states"),
+    [(True, True, 4), (False, True, 3), (False, False, 4)],
+)
+def test_a_clock_is_not_judged_while_the_store_may_hide_what_explains_it(
+    has_temperature: bool, is_partial: bool, states: int
+) -> None:
+    clocks = [gpu(index, name="DCGM_FI_DEV_SM_CLOCK", value=1100) for index in range(4)]
+    piece = [*clocks, *gpus(*range(3 + has_temperature))]
+    signals = [x.signal for x in NodeSignals("n1", NODE).read(piece, is_partial=is_partial)]
+    assert {signal.gpu for signal in signals if signal.kind == "gpu_state"} == set(range(states))

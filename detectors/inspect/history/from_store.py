@@ -13,7 +13,7 @@ from detectors.inspect.context import Context
 from detectors.inspect.history.episodes import NodeHistory
 from detectors.inspect.history.pieces import Pieces, side_by_side, unread_text
 from detectors.inspect.history.raw_hours import MARGIN_SECONDS, RawHours
-from detectors.inspect.history.records import Gap, History, PastIncident
+from detectors.inspect.history.records import Gap, History, PastIncident, date_text
 from detectors.inspect.history.search import HOUR, Marks, Search
 from detectors.prometheus.answers import Series
 from detectors.prometheus.client import PAUSES_SECONDS, Store, StoreError
@@ -73,6 +73,7 @@ class StoreHistory:
         self._hours = range(math.floor(start / HOUR) + 1, math.ceil(end / HOUR) + 1)
         self._survey = Survey()
         self._nodes: dict[str, Marks] = {}
+        self._may_lack_names = False
 
     async def read(self) -> History:
         """Return what the store holds.
@@ -89,6 +90,7 @@ class StoreHistory:
         search = Search(store, self._survey, self._hours, self._names, limits, on_progress)
         self._nodes = await search.run(history.start, history.end)
         history.unread += sorted(search.unread)
+        self._may_lack_names = store.partial_answers > 0
         try:
             await self._replay_all()
         except StoreError as error:
@@ -191,7 +193,11 @@ class StoreHistory:
         for hours in _rows(marks.gap_hours - marks.hours):
             await self._find_holes(node, marks, hours, result)
         result.gaps += self._hours_without_series(node, marks)
-        result.incidents = found.finish()
+        incidents = found.finish()
+        if self._may_lack_names and self._names.is_named_after_exporter(node):
+            result.unread.append(_unnamed_text(node, incidents))
+        else:
+            result.incidents = incidents
         return result
 
     async def _find_holes(self, node: str, marks: Marks, hours: range, result: _NodeResult) -> None:
@@ -242,6 +248,23 @@ class StoreHistory:
                 elif since is not None:
                     yield Gap(node, max(since, self._history.start), start, KINDS_OF[exporter])
                     since = None
+
+
+def _unnamed_text(exporter: str, incidents: list[PastIncident]) -> str:
+    """Describe a machine whose name may be in the series that the store left out.
+
+    An incident would send its reader to a node that does not exist, so its faults are listed here.
+    """
+    faults = [
+        f"{incident.fault} at {date_text(incident.t)}"
+        + (f" ({incident.subject.uuid})" if incident.subject.uuid else "")
+        for incident in incidents
+    ]
+    return (
+        f"the name of the machine on which the exporter {exporter} runs. Its series show"
+        f" {', '.join(faults) or 'no fault'}. Try again when the store answers completely, or"
+        " choose a label with --node-label"
+    )
 
 
 def _rows(hours: set[int]) -> Iterator[range]:
