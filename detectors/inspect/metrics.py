@@ -9,7 +9,13 @@ from detectors.core.rules.network.port_counters import LOSSES_PER_SECOND, TOGETH
 from detectors.inspect.context import Context
 from detectors.inspect.findings import Finding, finding, part_finding
 from detectors.inspect.input.sources import Source
-from detectors.inspect.metrics_signals import gpu_signal, gpu_signals, signals
+from detectors.inspect.metrics_signals import (
+    gpu_signal,
+    gpu_signals,
+    growth_per_second,
+    signals,
+    undated_xids,
+)
 from detectors.inspect.metrics_table import Device, Table, read_table
 from detectors.inspect.replayed import Recording
 from detectors.inspect.reports.analysis import Reported, by_subject
@@ -52,7 +58,7 @@ def _note_unplaced_losses(table: Table, sources: Sequence[Source], context: Cont
     losing = [
         port
         for port in table.ports.values()
-        if port.rate("sequence_errors") >= LOSSES_PER_SECOND
+        if growth_per_second(port, "sequence_errors") >= LOSSES_PER_SECOND
         and port.names["nic"] not in context.nics.get(port.node or "", {})
     ]
     if len(nodes := {port.node for port in losing}) >= TOGETHER_MIN:
@@ -83,21 +89,18 @@ def _old_xids(table: Table, context: Context) -> list[Finding]:
     """Return grave Xids that a gauge shows from its first scrape on: their age is unknown."""
     codes = CodeBook(context.overrides)
     found = []
-    for device in table.gpus.values():
-        for series in device.all_of("xid_last"):
-            if not series.last or set(series.values) != {series.last}:
-                continue
-            signal = gpu_signal(device, 0.0, "xid", {}, int(series.last))
-            reading = read_code(signal, codes)
-            if reading.response not in ("drain", "restart"):
-                continue
-            why = (
-                f"The last Xid of this GPU was {signal.value}. The gauge does not say when: "
-                "inspect the kernel log of its machine."
-            )
-            subject = Subject(node=signal.node, gpu=signal.gpu, uuid=signal.uuid)
-            old = part_finding(reading.fault, subject, why, [series.evidence()], context)
-            found.append(replace(old, response="watch", repair="investigate", decisive=False))
+    for device, series in undated_xids(table):
+        signal = gpu_signal(device, 0.0, "xid", {}, int(series.values[-1]))
+        reading = read_code(signal, codes)
+        if reading.response not in ("drain", "restart"):
+            continue
+        why = (
+            f"The last Xid of this GPU was {signal.value}. The gauge does not say when: "
+            "inspect the kernel log of its machine."
+        )
+        subject = Subject(node=signal.node, gpu=signal.gpu, uuid=signal.uuid)
+        old = part_finding(reading.fault, subject, why, [series.evidence()], context)
+        found.append(replace(old, response="watch", repair="investigate", decisive=False))
     return found
 
 

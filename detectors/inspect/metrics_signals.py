@@ -50,6 +50,11 @@ class _Machine:
             if reading.channel is not None:
                 yield reading.signal, *self._origins[reading.channel]
 
+    def undated_xids(self) -> list[tuple[Device, Series]]:
+        """Convert the series, and return those that have shown the same Xid throughout."""
+        self.converter.convert(with_gauges=False)
+        return [self._origins[channel] for channel in self.converter.undated_xids()]
+
 
 def signals(table: Table, context: Context) -> list[SignalLine]:
     """Return what agents would have reported of ports and machines, in order of time."""
@@ -83,6 +88,38 @@ def signals(table: Table, context: Context) -> list[SignalLine]:
     return sorted(found, key=lambda one: one[0].t)
 
 
+def growth_per_second(port: Device, measure: str) -> float:
+    """Return how fast a port's counter grew; of several series of one measure, the fastest."""
+    machine = _Machine(Node(node="", nics={_port_key(port)[0]: ""}))
+    for (own, part), series in port.series.items():
+        if own == measure:
+            machine.add(port_channel(_port_key(port), own, part), port, series)
+    totals: dict[str, list[tuple[float, float]]] = defaultdict(list)
+    for signal, _, _ in machine.convert():
+        for name, total in signal.data.items():
+            totals[name].append((signal.t, total))
+    spans = ((own[0], own[-1]) for own in totals.values())
+    return max(
+        ((last - first) / (end - start) for (start, first), (end, last) in spans if end > start),
+        default=0.0,
+    )
+
+
+def undated_xids(table: Table) -> Iterator[tuple[Device, Series]]:
+    """Yield the gauges that show one Xid from their first scrape on: its age is unknown."""
+    for device in table.gpus.values():
+        if any(series.last for series in device.all_of("xid_last")):
+            yield from _machine_with([device]).undated_xids()
+
+
+def _machine_with(gpus: list[Device]) -> _Machine:
+    machine = _Machine()
+    for number, device in enumerate(gpus):
+        for (measure, part), series in device.series.items():
+            machine.add(gpu_channel((SOURCE, str(number)), measure, part), device, series)
+    return machine
+
+
 def gpu_signals(table: Table, context: Context) -> list[SignalLine]:
     """Return what collectors would have reported of all GPUs, in order of time."""
     nodes: dict[str | None, list[Device]] = {}
@@ -90,11 +127,7 @@ def gpu_signals(table: Table, context: Context) -> list[SignalLine]:
         nodes.setdefault(device.node, []).append(device)
     found: list[SignalLine] = []
     for node, devices in nodes.items():
-        machine = _Machine()
-        for number, device in enumerate(devices):
-            for (measure, part), series in device.series.items():
-                machine.add(gpu_channel((SOURCE, str(number)), measure, part), device, series)
-        found += _of_gpus(machine)
+        found += _of_gpus(_machine_with(devices))
         found += _missing(node, devices, table, context)
     return sorted(found, key=lambda one: one[0].t)
 

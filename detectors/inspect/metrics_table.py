@@ -1,10 +1,7 @@
 """Time series of metrics pages, by device and measure.
 
-Only known measures are kept, with a limited number of points each.
-
-A counter that falls was reset (boot, driver load, new exporter). Its value after the reset may be
-noise of the start and is not counted as growth; `since_reset` includes it for counters that are
-known to start at 0 (errors since driver load).
+Only known measures are kept, with a limited number of points each. Signals are made of them by
+the converter of `detectors.prometheus`.
 """
 
 import math
@@ -12,7 +9,6 @@ import re
 from collections import Counter, defaultdict
 from collections.abc import Sequence
 from dataclasses import dataclass, field
-from itertools import pairwise
 from typing import Final
 
 from detectors.inspect.context import Context, normal_pci
@@ -25,8 +21,7 @@ from outrider.parsers import dcgm, ports
 from outrider.parsers.exposition import BadSampleError, ExpositionReader, Sample
 from outrider.parsers.text.host_outputs import host_lines
 
-#: Points kept of one series: a day of scrapes each half minute. Growth is summed before points are
-#: dropped.
+#: Points kept of one series: a day of scrapes each half minute.
 _POINTS_MAX: Final = 3000
 #: Changes of a GPU's user that are remembered.
 _USERS_MAX: Final = 200
@@ -45,32 +40,15 @@ class Series:
     file: str | None
     first_line: int
     points: list[tuple[float, float | None, int]] = field(default_factory=list)
-    growth: float = 0.0
-    after_reset: float = 0.0
     text: str = ""
     labels: dict[str, str] = field(default_factory=dict)
-    _latest: float | None = None
-    _peak: float = 0.0
 
     def add(self, t: float, value: float | None, line: int, text: str) -> None:
         """Add the value of one scrape."""
-        if value is not None:
-            if self._latest is not None:
-                self._grow(value, self._latest)
-            self._latest = value
-            self._peak = max(self._peak, value)
         if len(self.points) >= _POINTS_MAX:
             del self.points[1 : _POINTS_MAX // 2]
         self.points.append((t, value, line))
         self.text = text
-
-    def _grow(self, value: float, before: float) -> None:
-        if value < before:
-            self.after_reset += value
-            return
-        # A counter back at its old value did not grow: only its exporter had restarted.
-        if value != self._peak or before >= self._peak:
-            self.growth += value - before
 
     @property
     def values(self) -> list[float]:
@@ -81,25 +59,6 @@ class Series:
     def last(self) -> float | None:
         """The latest value; None if it is not known (now)."""
         return self.points[-1][1]
-
-    @property
-    def seconds(self) -> float:
-        """Time from the first to the last point."""
-        return self.points[-1][0] - self.points[0][0]
-
-    @property
-    def rate(self) -> float:
-        """Growth per second; 0 for a single scrape."""
-        return self.growth / self.seconds if self.seconds > 0 else 0.0
-
-    def rates(self) -> list[float]:
-        """Return the growth per second between consecutive scrapes; a fall counts as 0."""
-        known = [(t, value) for t, value, _ in self.points if value is not None]
-        return [
-            max(0.0, now - before) / (t - since)
-            for (since, before), (t, now) in pairwise(known)
-            if t > since
-        ]
 
     def evidence(self) -> EvidenceLine:
         """Return the last line of the series, with its first and last value."""
@@ -135,20 +94,6 @@ class Device:
     def one(self, measure: str) -> Series | None:
         """Return the series of a measure; if two exporters have it, the first."""
         return next(iter(self.all_of(measure)), None)
-
-    def growth(self, measure: str) -> float:
-        """Return the growth of a counter; of several series of one measure the largest."""
-        return max((series.growth for series in self.all_of(measure)), default=0.0)
-
-    def since_reset(self, measure: str) -> float:
-        """Return the growth of a counter that starts at 0 with each driver load."""
-        return max(
-            (series.growth + series.after_reset for series in self.all_of(measure)), default=0.0
-        )
-
-    def rate(self, measure: str) -> float:
-        """Return the growth of a counter per second."""
-        return max((series.rate for series in self.all_of(measure)), default=0.0)
 
     def last(self, measure: str) -> float | None:
         """Return the latest value of a measure."""

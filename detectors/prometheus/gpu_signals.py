@@ -88,14 +88,14 @@ class GpuSignals:
 
     Attributes:
         old_xids: GPUs and the codes that they showed from their first sample on.
+        undated_xids: those of the codes that have not changed since, by the channel of their gauge.
     """
 
     def __init__(self, node: str, expected: int) -> None:
         self.node = node
         self.gpus: dict[str, Gpu] = {}
         self.old_xids: list[tuple[GpuLabels, int]] = []
-        #: Those of them that have not changed since, by the channel of their gauge.
-        self._undated: dict[Channel, int] = {}
+        self.undated_xids: dict[Channel, int] = {}
         self._last_xids: dict[Channel, _LastSample] = {}
         #: Times in the present piece at which a series of Xids begins with 0: no event did that.
         self._zero_begins: set[float] = set()
@@ -124,10 +124,6 @@ class GpuSignals:
         """Return the start, end and reason of each time in which that was so."""
         blank = [(*span, BLANK_REASON) for span in self._blank.spans]
         return blank + [(*span, FROZEN_REASON) for span in self._frozen.spans]
-
-    def undated_xids(self) -> set[int]:
-        """Return the codes of `old_xids` that are still shown."""
-        return set(self._undated.values())
 
     def read(self, boots: list[float], *, with_gauges: bool, is_partial: bool) -> Iterator[Reading]:
         """Yield the signals of the present piece.
@@ -223,9 +219,9 @@ class GpuSignals:
             is_back = track.is_back(t, value, last_before(boots, t))
             if before is None and value and is_gauge:
                 self.old_xids.append((gpu.labels, int(value)))
-                self._undated[track.channel] = int(value)
-            elif value != self._undated.get(track.channel):
-                self._undated.pop(track.channel, None)
+                self.undated_xids[track.channel] = int(value)
+            elif value != self.undated_xids.get(track.channel):
+                self.undated_xids.pop(track.channel, None)
             if before is None or is_back or value in (0.0, before):
                 continue
             if is_gauge or value > before:
@@ -242,7 +238,7 @@ class GpuSignals:
 
     def _begins_with_event(self, gpu: Gpu, t: float, code: int) -> bool:
         """Return whether a series begins because of an Xid, and not because it is collected now."""
-        was_shown = any(self._undated.get(track.channel) == code for track in gpu.tracks)
+        was_shown = any(self.undated_xids.get(track.channel) == code for track in gpu.tracks)
         is_collected_now = t in self._zero_begins
         return _is_after(gpu.first_complete_scrapes, t) and not (was_shown or is_collected_now)
 

@@ -123,9 +123,10 @@ class NodeSignals:
         """Return the GPUs that showed an Xid from their first sample on: its age is unknown."""
         return [one for exporter in self._exporters.values() for one in exporter.old_xids]
 
-    def undated_xids(self) -> set[int]:
-        """Return the codes of `old_xids` that are still shown."""
-        return {code for exporter in self._exporters.values() for code in exporter.undated_xids()}
+    def undated_xids(self) -> dict[Channel, int]:
+        """Return the codes of `old_xids` that are still shown, by the channel of their gauge."""
+        exporters = self._exporters.values()
+        return {channel: code for own in exporters for channel, code in own.undated_xids.items()}
 
     def read(
         self, piece: Iterable[Series], *, with_gauges: bool = True, is_partial: bool = False

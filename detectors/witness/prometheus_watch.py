@@ -186,7 +186,8 @@ class PrometheusWatch:
         for name in () if error else self._watched() & self._seen - self._unread.keys():
             node = self._nodes[name]
             is_blind = node.trouble or node.signals.gpu_blind_reason
-            if not is_blind and not any(map(self._is_serious, node.signals.undated_xids())):
+            undated = node.signals.undated_xids().values()
+            if not is_blind and not any(map(self._is_serious, undated)):
                 self.agentless[name] = node.measures
         self._update_gaps()
         now = self._clock.monotonic()
@@ -371,7 +372,7 @@ class PrometheusWatch:
         """Return a warning for each serious Xid that was there before the first reading."""
         by_code: dict[int, set[str]] = {}
         for name in nodes:
-            for code in self._nodes[name].signals.undated_xids():
+            for code in self._nodes[name].signals.undated_xids().values():
                 by_code.setdefault(code, set()).add(name)
         return [
             f"Xid {code} of unknown age, and so no incident, is shown by {_listed(by_code[code])}"
