@@ -24,7 +24,16 @@ from msgspec.structs import replace
 from alerts.targets.webhook import WebhookVerificationError, verify
 from alerts.webhook_schema import Data, read_message
 from detectors.witness.chart_data import ROWS_MAX
-from drills.demo_metrics import GPUS, EmulatedAgent, node_address, serving
+from drills.demo_metrics import (
+    GPUS,
+    HOT_CELSIUS,
+    HOT_MHZ,
+    MOUNT,
+    NIC,
+    EmulatedAgent,
+    node_address,
+    serving,
+)
 from drills.demo_past import TEAMS, write_past
 from drills.harness.ports import free_port
 from drills.harness.processes import DrillError
@@ -61,6 +70,8 @@ FAULT_SECONDS: Final = (20.0, 60.0)
 #: How long a restarted job initializes, and a repair takes, seconds.
 START_SECONDS: Final = 4.0
 REPAIR_SECONDS: Final = 150.0
+#: How long a fault lasts that ends by itself, seconds.
+PASSING_SECONDS: Final = 100.0
 #: Signals of one request. While so many wait for a witness, no steps and readings are added.
 BATCH: Final = 2000
 #: Sender of all signals: the witnesses number them by it.
@@ -124,7 +135,12 @@ class DemoJob:
 
 @dataclass
 class DemoFleet:
-    """State of everything that is emulated. `silent`: nodes that send no heartbeats."""
+    """State of everything that is emulated.
+
+    Attributes:
+        silent: nodes that send no heartbeats.
+        next_faults: the rest of a round, in which each fault comes once.
+    """
 
     config: Config
     chance: random.Random
@@ -134,6 +150,7 @@ class DemoFleet:
     agents: dict[str, EmulatedAgent] = field(default_factory=dict)
     pending: list[Signal] = field(default_factory=list)
     numbers: Iterator[int] = field(default_factory=lambda: itertools.count(1))
+    next_faults: list[Callable[[DemoJob, str, int], str]] = field(default_factory=list)
 
     def __post_init__(self) -> None:
         names = [node.node for node in self.config.get(FleetSection).nodes]
@@ -216,12 +233,15 @@ class DemoFleet:
         busy = {node for job in self.jobs.values() if not job.stands for node in job.nodes}
         for node, gpu in itertools.product(sorted({*nodes} - self.silent), range(GPUS)):
             load = self.chance.uniform(0.92, 1.0) if node in busy else 0.0
-            data = {
+            data: dict[str, object] = {
                 "temp_c": round(32 + gpu + 33 * load),
                 "power_w": round(75 + 580 * load),
                 "sm_mhz": 1980 if load else 345,
                 "util": round(100 * load),
+                "throttle": [],
             }
+            if self.agents[node].is_hot(gpu):
+                data |= {"temp_c": HOT_CELSIUS, "sm_mhz": HOT_MHZ, "throttle": ["hw_thermal"]}
             self.emit("gpu_state", node=node, gpu=gpu, data=data)
 
     def read_counts(self, nodes: list[str], minutes: int) -> None:
@@ -255,24 +275,28 @@ class DemoFleet:
         job = self.chance.choice([job for job in self.jobs.values() if not job.stands])
         node = self.chance.choice(job.nodes)
         gpu = self.chance.randrange(GPUS)
-        faults: list[Callable[[DemoJob, str, int], str]] = [
-            self._lose_gpu,
-            self._lose_gpu,
-            self._kill_rank,
-            self._lose_node,
-            self._remap_memory,
-            self._spoil_loss,
-        ]
-        return self.chance.choice(faults)(job, node, gpu)
+        if not self.next_faults:
+            others = [
+                *(self._kill_rank, self._lose_node, self._corrupt_memory, self._lose_link),
+                *(self._remap_memory, self._spoil_loss, self._overheat_gpu, self._hang_mount),
+                self._lose_witness,
+            ]
+            self.chance.shuffle(others)
+            # The first one shows a whole recovery.
+            self.next_faults = [self._lose_gpu, *others]
+        return self.next_faults.pop(0)(job, node, gpu)
+
+    def _log_xid(self, node: str, gpu: int, code: int, text: str) -> None:
+        pci = f"0000:{0x1B + 16 * gpu:02x}:00"
+        line = f"NVRM: Xid (PCI:{pci}): {code}, {text}"
+        self.emit("xid", node=node, gpu=gpu, pci=pci, value=code, text=line)
+        self.agents[node].xids[pci, code] += 1
 
     def _rank(self, job: DemoJob, node: str, gpu: int) -> int:
         return job.nodes.index(node) * GPUS + gpu
 
     def _lose_gpu(self, job: DemoJob, node: str, gpu: int) -> str:
-        pci = f"0000:{0x1B + 16 * gpu:02x}:00"
-        text = f"NVRM: Xid (PCI:{pci}): 79, GPU has fallen off the bus."
-        self.emit("xid", node=node, gpu=gpu, pci=pci, value=79, text=text)
-        self.agents[node].xids[pci, 79] += 1
+        self._log_xid(node, gpu, 79, "GPU has fallen off the bus.")
         self.agents[node].lost_gpus.add(gpu)
         job.stands = True
         return f"GPU {gpu} of {node} falls off the bus"
@@ -296,15 +320,56 @@ class DemoFleet:
         return f"{node} loses power"
 
     def _remap_memory(self, _job: DemoJob, node: str, gpu: int) -> str:
-        pci = f"0000:{0x1B + 16 * gpu:02x}:00"
-        text = f"NVRM: Xid (PCI:{pci}): 63, Row Remapper: New row marked for remapping"
-        self.emit("xid", node=node, gpu=gpu, pci=pci, value=63, text=text)
-        self.agents[node].xids[pci, 63] += 1
+        self._log_xid(node, gpu, 63, "Row Remapper: New row marked for remapping")
         return f"GPU {gpu} of {node} marks a memory row for remapping"
 
     def _spoil_loss(self, job: DemoJob, _node: str, _gpu: int) -> str:
         job.loss_is_nan = True
         return f"the loss of {job.name} becomes NaN"
+
+    def _corrupt_memory(self, job: DemoJob, node: str, gpu: int) -> str:
+        self._log_xid(node, gpu, 95, "Uncontained: FBHUB. RST: Yes, D-RST: No")
+        self.agents[node].uncorrected[gpu] += 1
+        job.stands = True
+        return f"GPU {gpu} of {node} has an uncorrectable memory error"
+
+    def _lose_link(self, job: DemoJob, node: str, _gpu: int) -> str:
+        self.agents[node].is_port_down = True
+        self._report_link(node)
+        job.stands = True
+        for name in {node, *self.chance.sample(job.nodes, 3)}:
+            rank = self._rank(job, name, 0)
+            data = {"library": "nccl", "attempt": job.attempt}
+            text = f"[Rank {rank}] Watchdog caught collective operation timeout"
+            self.emit(
+                "collective_timeout", node=name, job=job.name, rank=rank, data=data, text=text
+            )
+        return f"the cable of {node} fails"
+
+    def _report_link(self, node: str) -> None:
+        state = "down" if self.agents[node].is_port_down else "up"
+        self.emit("link", node=node, nic=NIC["nic"], port=NIC["port"], data={"state": state})
+
+    def _overheat_gpu(self, _job: DemoJob, node: str, _gpu: int) -> str:
+        self.agents[node].passing["hot_gpu"] = time.monotonic() + PASSING_SECONDS
+        return f"GPU 0 of {node} overheats"
+
+    def _hang_mount(self, _job: DemoJob, node: str, _gpu: int) -> str:
+        self.agents[node].passing["hung_mount"] = time.monotonic() + PASSING_SECONDS
+        return f"{MOUNT} stops answering on {node}"
+
+    def _lose_witness(self, _job: DemoJob, node: str, _gpu: int) -> str:
+        self.agents[node].passing["lost_witness"] = time.monotonic() + PASSING_SECONDS
+        return f"{node} loses contact with one witness, which must cause no incident"
+
+    def follow_passing_faults(self, now: float) -> None:
+        """Report the mounts that hang, and end the faults whose time is over."""
+        for node, agent in self.agents.items():
+            if (end_t := agent.passing.get("hung_mount")) is not None:
+                hang = {"ok": False, "error": "hang", "seconds": now - end_t + PASSING_SECONDS}
+                data = {"operation": "probe", **(hang if now < end_t else {"ok": True})}
+                self.emit("storage", node=node, mount=MOUNT, data=data)
+            agent.passing = {fault: t for fault, t in agent.passing.items() if now < t}
 
     def answer_probes(self) -> None:
         """Report what neighbours of silent nodes find, as agents do on the witnesses' request."""
@@ -358,6 +423,7 @@ class DemoFleet:
             del self.out[node]
             self.silent.discard(node)
             self.agents[node].repair()
+            self._report_link(node)
         return done
 
 
@@ -393,7 +459,8 @@ class DemoServices:
             sequence = next(self._sequence)
             for node, credential in credentials.items():
                 if node not in self._fleet.silent:
-                    self._client.send_heartbeat(credential, "demo", sequence)
+                    witnesses = self._fleet.agents[node].witnesses()
+                    self._client.send_heartbeat(credential, "demo", sequence, *witnesses)
             self._fleet.answer_probes()
             if len(self._fleet.pending) < BATCH:
                 self._fleet.read_gpus(self._nodes[sequence % READ_SECONDS :: READ_SECONDS])
@@ -426,6 +493,7 @@ class DemoServices:
         while True:
             await asyncio.sleep(1.0)
             now = time.monotonic()
+            self._fleet.follow_passing_faults(now)
             for node in self._fleet.repaired(now):
                 await self._release(node)
             if now >= next_t:

@@ -10,7 +10,7 @@ import time
 from collections import Counter, defaultdict
 from collections.abc import AsyncIterator, Callable, Iterator
 from dataclasses import dataclass, field
-from typing import Final
+from typing import Final, Literal
 
 from aiohttp import web
 
@@ -22,8 +22,15 @@ from outrider.parsers.dcgm import field_names
 
 #: The name of a metric without `outrider_`, its labels, and its value.
 Sample = tuple[str, dict[str, str], float]
+#: A fault that ends by itself.
+PassingFault = Literal["hot_gpu", "hung_mount", "lost_witness"]
 
 GPUS: Final = 8
+MOUNT: Final = "/shared"
+WITNESSES: Final = ("w1", "w2", "w3")
+#: The readings of the GPU that overheats, which is a node's first.
+HOT_CELSIUS: Final = 91
+HOT_MHZ: Final = 1110
 NIC: Final = {"nic": "mlx5_0", "port": "1"}
 #: Every node with a multiple of this number has a worn cable and memory, far below any limit.
 WORN_EVERY: Final = 25
@@ -32,7 +39,7 @@ WITH_EXPORTERS: Final = 8
 _GIB: Final = 1 << 30
 #: Fields of DCGM that are 0 on every GPU.
 _RESTING_FIELDS: Final = (
-    *("ECC_DBE_VOL_TOTAL", "ECC_SBE_VOL_TOTAL", "PCIE_REPLAY_COUNTER"),
+    *("ECC_SBE_VOL_TOTAL", "PCIE_REPLAY_COUNTER"),
     *("ROW_REMAP_PENDING", "ROW_REMAP_FAILURE", "UNCORRECTABLE_REMAPPED_ROWS"),
     "NVLINK_RECOVERY_ERROR_COUNT_TOTAL",
 )
@@ -55,6 +62,8 @@ class EmulatedAgent:
         is_busy: returns whether a job computes on the node.
         xids: (bus address, code) -> how often it was logged.
         lost_gpus: those that have fallen off the bus.
+        uncorrected: GPU -> its uncorrected memory errors.
+        passing: when each passing fault ends, on the monotonic clock.
     """
 
     node: str
@@ -62,6 +71,9 @@ class EmulatedAgent:
     is_busy: Callable[[], bool]
     xids: Counter[tuple[str, int]] = field(default_factory=Counter)
     lost_gpus: set[int] = field(default_factory=set)
+    uncorrected: Counter[int] = field(default_factory=Counter)
+    is_port_down: bool = False
+    passing: dict[PassingFault, float] = field(default_factory=dict)
 
     def __post_init__(self) -> None:
         self.jobs = JobMetrics(self.node, time.monotonic)
@@ -73,7 +85,17 @@ class EmulatedAgent:
         """Let the node come back from its repair, with a new agent."""
         self.xids.clear()
         self.lost_gpus.clear()
+        self.uncorrected.clear()
+        self.is_port_down = False
         self.jobs = JobMetrics(self.node, time.monotonic)
+
+    def witnesses(self) -> tuple[str, ...]:
+        """Return the witnesses that it reaches."""
+        return WITNESSES[:-1] if "lost_witness" in self.passing else WITNESSES
+
+    def is_hot(self, gpu: int) -> bool:
+        """Return whether a GPU overheats."""
+        return gpu == 0 and "hot_gpu" in self.passing
 
     def page(self) -> bytes:
         """Return the page as it is now."""
@@ -101,8 +123,8 @@ class EmulatedAgent:
         yield "agent_lag_seconds", {}, 0.001
         for name in ("signals_dropped", "failures", "child_restarts"):
             yield f"agent_{name}_total", {}, 0
-        for witness in ("w1", "w2", "w3"):
-            yield "agent_witness_up", {"witness": witness}, 1
+        for witness in WITNESSES:
+            yield "agent_witness_up", {"witness": witness}, witness in self.witnesses()
         values = {"supported": 1, "success": 1, "errors_total": 0, "age_seconds": 2}
         for collector, *_ in COLLECTORS.values():
             for name, value in {**values, "duration_seconds": 0.004}.items():
@@ -118,8 +140,8 @@ class EmulatedAgent:
         yield "host_memory_bytes", {"kind": "available"}, (2000 - 900 * load) * _GIB
         yield "host_edac_errors_total", {"controller": "0", "kind": "corrected"}, self._wear // 600
         yield "host_disk_free_ratio", {"mount": "/scratch"}, 0.6
-        yield "storage_probe_ok", {"mount": "/shared"}, 1
-        yield "storage_probe_seconds", {"mount": "/shared"}, 0.003 + 0.004 * load
+        yield "storage_probe_ok", {"mount": MOUNT}, "hung_mount" not in self.passing
+        yield "storage_probe_seconds", {"mount": MOUNT}, 0.003 + 0.004 * load
         yield "rank_processes", {"state": "running"}, GPUS * self.is_busy()
         yield "kernel_events_total", {"event": "xid"}, self.xids.total()
         for (pci, code), count in self.xids.items():
@@ -144,10 +166,13 @@ class EmulatedAgent:
                 "pcie_width": 16,
                 "pcie_width_max": 16,
             }
+            if self.is_hot(gpu):
+                values |= {"temperature_celsius": HOT_CELSIUS, "sm_clock_hertz": HOT_MHZ * 1e6}
             yield from ((f"gpu_{name}", own, value) for name, value in values.items())
             yield "gpu_throttled", own | {"reason": "sw_power_cap"}, load > 0.99
-            yield "gpu_nvlink_errors_total", own | {"kind": "replay"}, wear // 1800
-            for kind, count in (("corrected", wear // 20), ("uncorrected", 0)):
+            yield "gpu_throttled", own | {"reason": "hw_thermal"}, self.is_hot(gpu)
+            yield "gpu_nvlink_errors_total", own | {"kind": "replay"}, wear // 30
+            for kind, count in (("corrected", wear // 20), ("uncorrected", self.uncorrected[gpu])):
                 yield "gpu_ecc_errors_total", own | {"kind": kind, "where": "dram"}, count
             is_pending = gpu == 0 and any(code == 63 for _, code in self.xids)
             for kind, count in (("pending", is_pending), ("failed", 0)):
@@ -155,9 +180,9 @@ class EmulatedAgent:
 
     def _port(self) -> Iterator[Sample]:
         lane, is_worn = NIC | {"lane": "0"}, self._wear > 0
-        yield "port_up", NIC, 1
+        yield "port_up", NIC, not self.is_port_down
         yield "port_rate_bytes_per_second", NIC, 5e10
-        yield "port_carrier_changes_total", {"nic": NIC["nic"]}, 0
+        yield "port_carrier_changes_total", {"nic": NIC["nic"]}, self.is_port_down
         yield "port_fec_mode", NIC | {"mode": "rs"}, 1
         yield "port_fec_events_total", lane | {"kind": "corrected_blocks"}, 40 * self._wear
         for counter, rate in _PORT_EVENTS.items():
@@ -168,6 +193,8 @@ class EmulatedAgent:
             return
         if is_worn:
             yield "module_flag", NIC | {"flag": "receive_power_low_warning"}, 1
+        if self.is_port_down:
+            yield "module_flag", NIC | {"flag": "receive_power_low_alarm"}, 1
         module = {"kind": "OSFP", "vendor": "demo", "part": "emulated", "serial": self.node}
         yield "module_info", NIC | module, 1
         yield "module_supported", NIC, 1
@@ -187,13 +214,16 @@ class EmulatedAgent:
                 "GPU_UTIL": round(100 * load),
                 "SM_CLOCK": 1980 if load else 345,
                 "XID_ERRORS": last_xid * (gpu == 0),
+                "ECC_DBE_VOL_TOTAL": self.uncorrected[gpu],
             }
+            if self.is_hot(gpu):
+                fields |= {"GPU_TEMP": HOT_CELSIUS, "SM_CLOCK": HOT_MHZ}
             labels = f'gpu="{gpu}",UUID="GPU-{self.node}-{gpu}",Hostname="{self.node}"'
             yield from (f"{field_names(name)[0]}{{{labels}}} {x}\n" for name, x in fields.items())
         port, disk = 'device="mlx5_0",port="1"', 'mountpoint="/scratch",fstype="xfs"'
         yield f'node_uname_info{{nodename="{self.node}"}} 1\n'
-        yield f"node_infiniband_state_id{{{port}}} 4\n"
-        yield f"node_infiniband_link_downed_total{{{port}}} 0\n"
+        yield f"node_infiniband_state_id{{{port}}} {1 if self.is_port_down else 4}\n"
+        yield f"node_infiniband_link_downed_total{{{port}}} {self.is_port_down:d}\n"
         yield f"node_infiniband_symbol_error_total{{{port}}} {self._wear // 100}\n"
         yield 'node_edac_uncorrectable_errors_total{controller="0"} 0\n'
         yield f"node_filesystem_avail_bytes{{{disk}}} 6e12\n"

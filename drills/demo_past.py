@@ -7,7 +7,6 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from detectors.ledger import make_ledger
-from detectors.ledger.incident_record import IncidentRecord
 from detectors.ledger.protocol import Commit, LeaderState
 from detectors.witness.history.files import HistoryFiles
 from detectors.witness.history.job_time import Spell, Use
@@ -78,7 +77,6 @@ class Past:
         self.spells: list[Spell] = []
         self.entries: list[NodeEntry] = []
         self.writes: list[LedgerWrites] = []
-        self._records: dict[str, IncidentRecord] = {}
         self._chance = chance
         self._gpus = gpus
         self._now = time.time()
@@ -158,7 +156,6 @@ class Past:
         if not is_of_job:
             writes.add_decision(order("quarantine", NodeTarget(node=node)))
         writes.add_decision(order("restart", RestartTarget(job=job, attempt=1)))
-        self._records = writes.records
         resolved = confirmed + restart_seconds
         self._turn(resolved).add_decision(change(resolved, State.RESOLVED))
         if not is_of_job:
@@ -173,7 +170,8 @@ class Past:
 
     def _turn(self, wall: float) -> LedgerWrites:
         state = LeaderState(fence=0, council=None, verdicts={}, claims={})
-        self.writes.append(LedgerWrites(state, self._records, {}, wall, wall, 1.0))
+        records = self.writes[-1].records if self.writes else {}
+        self.writes.append(LedgerWrites(state, records, {}, wall, wall, 1.0))
         return self.writes[-1]
 
 

@@ -34,6 +34,10 @@ EXPECTED = {
     "_kill_rank": "job.rank_exit",
     "_remap_memory": "gpu.row_remap_pending",
     "_spoil_loss": "job.loss_nan",
+    "_corrupt_memory": "gpu.ecc_uncontained",
+    "_lose_link": "nic.down",
+    "_overheat_gpu": "gpu.thermal",
+    "_hang_mount": "storage.hang",
 }
 
 
@@ -65,6 +69,7 @@ async def test_the_past_gives_the_report_something_to_show(fleet: DemoFleet) -> 
     period = Period(site="demo", nodes=NODES, since=0, until=time.time(), records=records)
     report = site_report(period, spells, lambda job: None)
     assert {one.name for one in report.jobs} == set(JOBS) and report.offenders
+    assert {record.state for record in records} == {"resolved"}
     assert report.total.interruptions == report.incidents > 20
 
 
@@ -76,6 +81,7 @@ def test_faults_are_found_by_the_real_rules(fleet: DemoFleet, fault: str) -> Non
         fleet.describe(job)
     job = fleet.jobs["vision"]
     now = 0.0
+    began = time.monotonic()
     found = set()
 
     def observe(signals: list[Signal]) -> None:
@@ -90,6 +96,8 @@ def test_faults_are_found_by_the_real_rules(fleet: DemoFleet, fault: str) -> Non
         if turn == 30:
             getattr(fleet, fault)(job, job.nodes[3], 2)
         fleet.train(now)
+        fleet.read_gpus([job.nodes[3]])
+        fleet.follow_passing_faults(began + turn)
         fleet.pending[:] = [msgspec.structs.replace(one, t=now) for one in fleet.pending]
         observe(fleet.pending)
         found.update(str(out) for out in engine.advance(now))
@@ -124,3 +132,17 @@ async def test_a_restart_without_a_spare_gets_a_repaired_node(
     await fleet.carry_out("job.restart.requested", cast(Data, order))
     nodes = [node for one in fleet.jobs.values() for node in one.nodes]
     assert lost not in nodes and len(set(nodes)) == len(nodes) and not job.stands
+
+
+def test_each_fault_comes_once_in_a_round_and_passing_ones_end(fleet: DemoFleet) -> None:
+    fleet.break_something()
+    assert any(agent.lost_gpus for agent in fleet.agents.values())
+    while fleet.next_faults:
+        for job in fleet.jobs.values():
+            job.stands = False
+        fleet.break_something()
+    passing = sorted(fault for agent in fleet.agents.values() for fault in agent.passing)
+    assert passing == ["hot_gpu", "hung_mount", "lost_witness"]
+    fleet.follow_passing_faults(time.monotonic() + demo.PASSING_SECONDS)
+    assert not any(agent.passing for agent in fleet.agents.values())
+    assert [signal.data["ok"] for signal in fleet.pending if signal.kind == "storage"] == [True]
