@@ -42,8 +42,17 @@ def headline(report: Report) -> list[tuple[str, str]]:
         ("Time to detect", _durations(report.detection)),
         ("Time to recover", _durations(report.recovery)),
         ("Incidents", f"{report.incidents} confirmed, {alarms} among them"),
+        ("Coverage in the period", _period_coverage(report)),
         ("Coverage now", report.coverage.headline() if report.coverage else "unknown"),
     ]
+
+
+def _period_coverage(report: Report) -> str:
+    watched = report.period_coverage
+    if watched is None or not watched.recorded_seconds:
+        return "unknown"
+    share = _share(watched.complete_seconds / watched.recorded_seconds)
+    return f"complete for {share} of {hours(watched.recorded_seconds / 3600)} recorded hours"
 
 
 def notes(report: Report) -> list[str]:

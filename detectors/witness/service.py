@@ -457,6 +457,7 @@ class Witness:
             council = read_leader_state((await self.ledger.leader_state()).council)
             self._standing = self.history.standing = council.awaited(now)
             self._standing_due = now + STANDING_SECONDS
+            self.history.coverage.add(self.coverage.summary(council), self.clock.wall())
         for job in self.recent_state.pop_ended(self._standing):
             over = self.engine.forget_job(job)
             await self.ledger.put_control(

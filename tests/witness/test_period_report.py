@@ -16,6 +16,7 @@ from detectors.ledger.protocol import Commit
 from detectors.operators import commands
 from detectors.witness.api import operators, reports
 from detectors.witness.api.server import Access, Pages
+from detectors.witness.history.coverage_log import CoverageSpan, period_coverage
 from detectors.witness.history.job_time import Spell
 from detectors.witness.history.node_log import NodeEntry
 from detectors.witness.history.recorder import HistoryRecorder
@@ -25,6 +26,7 @@ from detectors.witness.recent_state import RecentState
 from outrider.config.policy import Policy
 from outrider.config.security import SecuritySection, write_secret
 from outrider.config.site import read_config
+from outrider.coverage import Gap, summarize
 from outrider.errors import OutriderError
 from outrider.incidents import OperatorEvent
 
@@ -239,3 +241,33 @@ async def test_a_node_that_reports_nothing_is_not_called_clean(site):
 async def test_names_what_is_wrong(site, options, message):
     with pytest.raises(OutriderError, match=message):
         await site.run(report, *options)
+
+
+def record_coverage(site, first_ago, last_ago, *blind_nodes):
+    """Sample the coverage of two nodes every 20 s, between two times in hours ago."""
+    gap = Gap(kinds=("kernel_log",), reason="/dev/kmsg cannot be read")
+    coverage = summarize((node, (gap,) * (node in blind_nodes)) for node in ("n1", "n2"))
+    for seconds in range(round(-first_ago * HOUR), round(-last_ago * HOUR) + 1, 20):
+        site.history.coverage.add(coverage, site.now + seconds)
+
+
+async def test_reports_the_blind_spots_and_the_unrecorded_time_of_its_period(site):
+    record_coverage(site, 400, 399, "n1")  # before the period
+    record_coverage(site, 30, 29)
+    record_coverage(site, 29 - 20 / HOUR, 28, "n1", "n2")
+    await site.history.write()
+    assert site.history.coverage.closed == []
+    record_coverage(site, 3, 2, "n2")
+    record_coverage(site, 2 - 20 / HOUR, 1)
+    found = json.loads(await site.run(report, "--json"))["period_coverage"]
+    assert found["recorded_seconds"] == pytest.approx(4 * HOUR)
+    assert found["complete_seconds"] == pytest.approx(2 * HOUR)
+    text = " ".join((await site.run(report)).split())
+    assert "complete for 50.0 % of 4" in text
+    assert "for 3.00 node-hours blind: kernel log on up to 2 nodes (n[1-2]) from " in text
+    assert "coverage is unknown for 164.00 of 168.00 hours" in text
+
+
+def test_spans_that_were_written_twice_count_once():
+    span = CoverageSpan(begin=0, end=600, is_complete=True)
+    assert period_coverage([span, span], 100, 1000).recorded_seconds == 500

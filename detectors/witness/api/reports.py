@@ -45,9 +45,13 @@ def add_routes(pages: Pages) -> None:
                 return site_report(period, [one for one in spells if one.job in shown], team_of)
 
             made = await asyncio.to_thread(compute)
+            watched = await pages.history.period_coverage(period.since, period.until)
         council = read_leader_state((await pages.ledger.leader_state()).council)
         coverage = pages.coverage.summary(council)
-        return answer(msgspec.structs.replace(made, notes=[*notes, *more], coverage=coverage))
+        notes += [*more, *watched.notes(period.until - period.since)]
+        return answer(
+            msgspec.structs.replace(made, notes=notes, coverage=coverage, period_coverage=watched)
+        )
 
     async def node(request: web.Request) -> web.Response:
         name = request.query.get("name", "")

@@ -1,7 +1,8 @@
 """The files of a witness's history, in `<state_dir>/<witness>/history/`.
 
 `jobs-DAY.jsonl` has the spells that ended on a day (UTC), `nodes-DAY.jsonl` the entries of nodes,
-and `accounts.json` the time that is not divided yet. `FORMAT` has the number of this format.
+`coverage-DAY.jsonl` the spans of coverage, and `accounts.json` the time that is not divided yet.
+`FORMAT` has the number of this format.
 """
 
 import contextlib
@@ -12,6 +13,7 @@ from typing import Final, TypeVar
 
 import msgspec
 
+from detectors.witness.history.coverage_log import CoverageSpan
 from detectors.witness.history.job_time import Account, Spell
 from detectors.witness.history.node_log import NodeEntry
 from outrider.formats import check_format
@@ -19,7 +21,7 @@ from outrider.protocol.wire import UNREADABLE
 from outrider.system.atomic_files import replace_file
 
 FORMAT: Final = 1
-Row = TypeVar("Row", Spell, NodeEntry)
+Row = TypeVar("Row", Spell, NodeEntry, CoverageSpan)
 
 
 class HistoryFiles:
@@ -38,7 +40,13 @@ class HistoryFiles:
         except (OSError, *UNREADABLE):
             return []
 
-    def write(self, spells: Iterable[Spell], entries: Iterable[NodeEntry], accounts: bytes) -> None:
+    def write(
+        self,
+        spells: Iterable[Spell],
+        entries: Iterable[NodeEntry],
+        accounts: bytes,
+        spans: Iterable[CoverageSpan] = (),
+    ) -> None:
         """Append rows, then replace the accounts; a crash between the two repeats rows."""
         self.folder.mkdir(parents=True, exist_ok=True, mode=0o700)
         if not (self.folder / "FORMAT").exists():
@@ -48,6 +56,8 @@ class HistoryFiles:
             rows.setdefault(f"jobs-{_day(spell.end)}", []).append(msgspec.json.encode(spell))
         for entry in entries:
             rows.setdefault(f"nodes-{_day(entry.wall)}", []).append(msgspec.json.encode(entry))
+        for span in spans:
+            rows.setdefault(f"coverage-{_day(span.end)}", []).append(msgspec.json.encode(span))
         for name, lines in rows.items():
             with (self.folder / f"{name}.jsonl").open("ab") as file:
                 file.write(b"\n" + b"\n".join(lines))  # a torn line spoils no other
@@ -62,6 +72,10 @@ class HistoryFiles:
     def spells(self, since: float) -> Iterator[Spell]:
         """Yield the spells that ended on the day of a time or later, in the order of writing."""
         return self._rows("jobs", since, Spell, b"")
+
+    def coverage_spans(self, since: float) -> Iterator[CoverageSpan]:
+        """Yield the spans that ended on the day of a time or later."""
+        return self._rows("coverage", since, CoverageSpan, b"")
 
     def entries(self, node: str) -> Iterator[NodeEntry]:
         """Yield all entries of a node, oldest first."""

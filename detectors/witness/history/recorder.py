@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import itertools
 from collections.abc import Container, Mapping
 from pathlib import Path
 from typing import Final
@@ -10,6 +11,7 @@ import msgspec
 
 from detectors.ledger.views import JobStatus
 from detectors.witness.history import node_log
+from detectors.witness.history.coverage_log import CoverageLog, PeriodCoverage, period_coverage
 from detectors.witness.history.files import HistoryFiles
 from detectors.witness.history.job_time import JobNow, JobTime, Spell
 from detectors.witness.history.node_log import NodeEntry, NodeLog
@@ -42,6 +44,7 @@ class HistoryRecorder:
         self, recent: RecentState, clock: Clock, folder: Path | None = None, days: float = 1.0
     ) -> None:
         self.time = JobTime()
+        self.coverage = CoverageLog()
         self.standing: Container[str] = ()
         self.error = ""
         self.files = HistoryFiles(folder) if folder else None
@@ -94,6 +97,12 @@ class HistoryRecorder:
 
         return await asyncio.to_thread(merge)
 
+    async def period_coverage(self, since: float, until: float) -> PeriodCoverage:
+        """Return what this witness has watched between two times."""
+        written = self.files.coverage_spans(since) if self.files else ()
+        spans = itertools.chain(self.coverage.unwritten(), written)
+        return await asyncio.to_thread(period_coverage, spans, since, until)
+
     async def entries(self, node: str) -> list[NodeEntry]:
         """Return all entries of a node, oldest first."""
         unwritten = [entry for entry in self._log.new if entry.node == node]
@@ -112,6 +121,7 @@ class HistoryRecorder:
 
     async def close(self) -> None:
         """Write what is left, unless the disk hangs."""
+        self.coverage.close_span()
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(2.0):
                 await self.write()
@@ -121,11 +131,14 @@ class HistoryRecorder:
         if self.files is None:
             return
         del self.time.closed[:-WAITING_MAX], self._log.new[:-WAITING_MAX]
+        del self.coverage.closed[:-WAITING_MAX]
         spells, entries = list(self.time.closed), list(self._log.new)
+        spans = list(self.coverage.closed)
         accounts = msgspec.json.encode(list(self.time.accounts.values()))
         oldest = self._clock.wall() - self._days * 86_400
         try:
-            await asyncio.to_thread(self.files.write, spells, entries, accounts)
+            await asyncio.to_thread(self.files.write, spells, entries, accounts, spans)
+            del self.coverage.closed[: len(spans)]
             del self.time.closed[: len(spells)], self._log.new[: len(entries)]
             await asyncio.to_thread(self.files.delete_before, oldest)
         except OSError as error:

@@ -11,6 +11,7 @@ from typing import Final
 import msgspec
 
 from detectors.ledger.incident_record import IncidentRecord
+from detectors.witness.history.coverage_log import PeriodCoverage
 from detectors.witness.history.job_time import Spell
 from detectors.witness.history.node_log import NodeEntry
 from detectors.witness.ledger_writes import NOTIFY
@@ -117,6 +118,7 @@ class Report(msgspec.Struct, frozen=True, kw_only=True):
         waiting: nodes that wait for a repair now; `outages`: all that were out in the period.
         notes: what the report cannot know.
         coverage: what was watched when the report was made; None: an older witness made it.
+        period_coverage: what was watched in the period; None: the same.
     """
 
     site: str
@@ -140,6 +142,7 @@ class Report(msgspec.Struct, frozen=True, kw_only=True):
     false_alarms: list[IncidentLine]
     notes: list[str] = []
     coverage: Coverage | None = None
+    period_coverage: PeriodCoverage | None = None
 
 
 class NodeReport(msgspec.Struct, frozen=True, kw_only=True):
