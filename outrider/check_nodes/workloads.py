@@ -16,8 +16,8 @@ from outrider.check_nodes.records import Inventory, Outcome, Reduce
 
 #: A test runs in batches, and starts none after the time is over. All runs are checked and the
 #: fastest counts, because other load only ever adds time.
-BATCH_RUNS: Final = 20
-BATCHES_MAX: Final = 10
+BATCH_RUNS: Final = 10
+BATCHES_MAX: Final = 20
 MEASURE_SECONDS: Final = 2.0
 _RDMA_DEVICES: Final = Path("/sys/class/infiniband")
 _DRIVER_VERSIONS: Final = (Path("/sys/module/nvidia/version"), Path("/sys/module/amdgpu/version"))
@@ -32,7 +32,8 @@ class _Load(NamedTuple):
 #: Half precision uses the tensor cores. It holds integers up to 2,048 exactly, which is 34 standard
 #: deviations of an element of the product.
 _GPU_LOAD: Final = _Load(8192, torch.float16, 1 << 26)
-_SMALL_LOAD: Final = _Load(256, torch.float32, 1 << 17)
+#: A smaller all-reduce would time the wake-ups of gloo's threads instead of the link.
+_SMALL_LOAD: Final = _Load(256, torch.float32, 1 << 20)
 
 
 class _Timer:
