@@ -25,6 +25,7 @@ nav:
           - how-to/console.md
           - how-to/report.md
           - how-to/check-nodes.md
+          - how-to/sensors.md
           - how-to/repair.md
           - how-to/verdict.md
           - how-to/troubleshooting.md

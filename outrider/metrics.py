@@ -143,6 +143,11 @@ _HOST: Final = (
             "outrider_storage_probe_ok": "1 if the mount's last probe succeeded in time.",
         },
     ),
+    *_rows(("node", "sensor"), {"outrider_host_fan_hertz": "Revolutions of a fan per second."}),
+    *_rows(
+        ("node", "part", "sensor"),
+        {"outrider_host_sensor_alarm": "1 if the driver of a fan or power_supply has an alarm."},
+    ),
     *_rows(
         ("node", "device"),
         {

@@ -32,6 +32,8 @@ KINDS: Final[dict[str, Layer]] = {
     "kernel": "hardware",
     "storage": "hardware",
     "reclaim": "hardware",
+    # A fan, a power supply or their redundancy; the value is `failed` or `ok`.
+    "sensor": "hardware",
     # What other tools report of a node; the value is `failed`, `warning` or `ok`.
     "node_report": "hardware",
     "collective_timeout": "communication",
@@ -309,6 +311,16 @@ class ProbePayload(Payload):
 
 class PowerPayload(Payload):
     """Power of a node as reported from outside; the signal's value is `on` or `off`."""
+
+
+SensorPart = Literal["fan", "power_supply"]
+
+
+class SensorPayload(Payload):
+    """The kind of `part` that a sensor watches, and its `name` within its node and source."""
+
+    part: SensorPart | None = None
+    name: Annotated[str, msgspec.Meta(max_length=120)] = "a sensor"
 
 
 class StepPayload(Payload):
@@ -870,6 +882,7 @@ PAYLOADS: Final[dict[str, type[Payload]]] = {
     "kernel": KernelPayload,
     "storage": StoragePayload,
     "reclaim": Payload,
+    "sensor": SensorPayload,
     "node_report": Payload,
     "collective_timeout": CollectiveTimeoutPayload,
     "collective_error": CollectiveErrorPayload,

@@ -17,6 +17,7 @@ from detectors.core.rules.hosts.heartbeats import HeartbeatRule
 from detectors.core.rules.hosts.host import HostRule
 from detectors.core.rules.hosts.messages import KernelMessageRule
 from detectors.core.rules.hosts.node_reports import NodeReportRule
+from detectors.core.rules.hosts.sensors import SensorRule
 from detectors.core.rules.hosts.silent_nodes import SilenceRule
 from detectors.core.rules.hosts.storage import StorageRule
 from detectors.core.rules.hosts.unstable_nodes import UnstableNodeRule
@@ -81,6 +82,7 @@ def add_rules(
             host,
             messages,
             PciePortRule(context, gpus, health.pcie, links),
+            SensorRule(context),
             NodeReportRule(context),
             LostWitnessRule(context),
             MetricsStoreRule(context),

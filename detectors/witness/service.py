@@ -43,6 +43,7 @@ from detectors.ledger.views import (
 from detectors.witness.api import agents, coverage, enrollment, operators, reports, teams
 from detectors.witness.api.agent_protocol import AgentConnections
 from detectors.witness.api.server import Access, Pages, serve
+from detectors.witness.bmc_sensors import BmcSensors
 from detectors.witness.engine_runner import EngineRunner
 from detectors.witness.fleet_follower import FleetFollower
 from detectors.witness.heartbeat_receiver import TURN_MAX, HeartbeatReceiver
@@ -169,6 +170,9 @@ class Witness:
         self.commands = KeptCommands(kept.with_name("commands.json"), name, self.ledger)
         self.power = PowerProbes(config.get(PowerSection), self.clock, self.engine.observe)
         self.engine.on_silent = self.power.ask
+        self.sensors = BmcSensors(
+            config.get(PowerSection), lambda: self._fleet, self.clock, self.engine.observe
+        )
         self.memory = EngineMemoryFiles(Path(self.section.state_dir) / name, engine, self.clock)
         self.leader = Leader(
             self.holder,
@@ -259,6 +263,7 @@ class Witness:
             stack.push_async_callback(self.ledger.close)
             stack.push_async_callback(self.journal.close)
             stack.push_async_callback(self.power.close)
+            stack.push_async_callback(self.sensors.close)
             stack.push_async_callback(self.history.close)
             stack.push_async_callback(self.pages.leader_history.close)
             await self._recall()
@@ -275,6 +280,7 @@ class Witness:
                 self.retention.run,
                 self.memory.run,
                 self.history.run,
+                self.sensors.run,
             )
             async with asyncio.TaskGroup() as group:
                 for part in parts:
@@ -635,6 +641,7 @@ class Witness:
         found += self.prometheus.warnings() if self.prometheus else []
         found += self.follower.warnings() if self.follower else []
         found += self.routine.warnings()
+        found += self.sensors.warnings()
         found += self.retention.warnings()
         found += self.rights.name_conflicts(self.clock.monotonic())
         errors = self.engine.errors + self.leader.errors

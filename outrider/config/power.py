@@ -37,12 +37,19 @@ class PowerSection(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
     command: tuple[str, ...] = ()
     #: Seconds to wait for an answer. Range: more than 0 to 30.
     timeout_seconds: float = 3.0
+    #: Seconds between two readings of the fans and power supplies of each BMC, by each witness.
+    #: Range: 10 to 300; 0: they are not read.
+    sensors_seconds: float = 0.0
 
     def __post_init__(self) -> None:
         if self.redfish and not self.redfish.startswith(("http://", "https://")):
             raise ValueError("redfish must begin with https:// or http://")
         if self.redfish and "{node}" not in self.redfish:
             raise ValueError("redfish must contain {node}: every node has a BMC of its own")
+        if self.sensors_seconds and not 10 <= self.sensors_seconds <= 300:
+            raise ValueError("sensors_seconds must be 0, or from 10 to 300")
+        if self.sensors_seconds and not self.redfish:
+            raise ValueError("sensors_seconds needs redfish")
         if self.command and not any("{node}" in word for word in self.command):
             raise ValueError("command must contain {node}")
         if not 0 < self.timeout_seconds <= 30 or math.isnan(self.timeout_seconds):

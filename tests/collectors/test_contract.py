@@ -94,6 +94,11 @@ class Sources:
             "vmstat": "oom_kill 0\n",
         }.items():
             (self.proc / name).write_text(text)
+        chip = self.node.sysfs / "class/hwmon/hwmon0"
+        chip.mkdir(parents=True, exist_ok=True)
+        sensors = {"fan1_input": "6000", "fan1_alarm": "0", "in1_label": "vin", "in1_alarm": "0"}
+        for name, text in sensors.items():
+            (chip / name).write_text(text)
         (self.logs / "rank0.log").write_text("step 1\n")
         (self.logs / "t.jsonl").write_text('{"step": 1, "loss": 2.0}\n')
         (self.flight / "dump_0").write_bytes(b"x")

@@ -261,6 +261,18 @@ OTHERS: dict[str, tuple[list[Signal], str, str, dict[str, Any]]] = {
         "page",
         {"node": "n2"},
     ),
+    "a fan that has stopped": (
+        [signal(60, "sensor", value="failed", data={"part": "fan", "name": "Fan3"})],
+        "node.fan",
+        "page",
+        {"node": "n2"},
+    ),
+    "power supplies without redundancy": (
+        [signal(60, "sensor", value="failed", data={"part": "power_supply", "name": "redundancy"})],
+        "node.power_supply",
+        "page",
+        {"node": "n2"},
+    ),
     "a report of another tool": (
         [signal(60, "node_report", value="failed", text="condition KernelDeadlock")],
         "node.reported",

@@ -7,10 +7,12 @@ from pathlib import Path
 
 import pytest
 from aiohttp import web
-from support.fake_redfish import LOGIN, FakeBmc
+from support.fake_redfish import CHASSIS, LOGIN, FakeBmc, chassis_resources
 
+from detectors.witness.bmc_sensors import BmcSensors
 from detectors.witness.power import PowerProbes
 from outrider.config.power import PowerSection
+from outrider.fleet import Fleet, Node
 from outrider.signals import Signal
 from outrider.system.clock import ManualClock
 
@@ -96,3 +98,73 @@ async def test_asks_a_command_of_the_site(code: str, reported: str | None) -> No
 def test_settings_that_cannot_work_are_refused(fields: dict[str, object]) -> None:
     with pytest.raises(ValueError, match=r"redfish|command"):
         PowerSection(**fields)  # type: ignore[arg-type]
+
+
+@pytest.fixture
+async def sensors(
+    bmc: tuple[FakeBmc, int], tmp_path: Path
+) -> AsyncIterator[tuple[FakeBmc, BmcSensors, list[Signal]]]:
+    fake, port = bmc
+    (tmp_path / "login").write_bytes(LOGIN)
+    section = PowerSection(
+        redfish=f"http://127.0.0.1:{port}/{{node}}",
+        login_file=str(tmp_path / "login"),
+        sensors_seconds=60,
+    )
+    found: list[Signal] = []
+    fleet = Fleet(nodes=(Node(node="n1"),))
+    reader = BmcSensors(section, lambda: fleet, ManualClock(), found.append)
+    yield fake, reader, found
+    await reader.close()
+
+
+@pytest.mark.parametrize("has_subsystems", [False, True])
+async def test_failed_parts_and_lost_redundancy_are_reported_until_they_are_well(
+    sensors: tuple[FakeBmc, BmcSensors, list[Signal]], has_subsystems: bool
+) -> None:
+    fake, reader, found = sensors
+    statuses = {
+        "Fan0": {"State": "Absent", "Health": "Critical"},
+        "Fan1": {"State": "Enabled", "Health": "Critical"},
+        "PSU1": {"State": "Enabled", "Health": None},
+        "PSUs": {"State": "Enabled", "Health": "Warning"},
+    }
+    fake.resources = chassis_resources(statuses, has_subsystems=has_subsystems)
+    await reader.read_all()
+    fan, supplies = found
+    assert (fan.node, fan.value, fan.text) == ("n1", "failed", "health Critical")
+    assert fan.data["part"] == "fan" and fan.data["name"].startswith("1 Fan1")
+    assert supplies.data["part"] == "power_supply" and "redundancy" in supplies.data["name"]
+    fake.resources = chassis_resources({}, has_subsystems=has_subsystems)
+    await reader.read_all()
+    await reader.read_all()
+    assert [(signal.value, signal.data) for signal in found[2:]] == [
+        ("ok", fan.data),
+        ("ok", supplies.data),
+    ]
+    assert reader.warnings() == []
+
+
+@pytest.mark.parametrize("problem", ["error", "garbage", "no sensors", "a link to another host"])
+async def test_a_bmc_that_cannot_be_read_is_a_warning_and_clears_nothing(
+    sensors: tuple[FakeBmc, BmcSensors, list[Signal]], problem: str
+) -> None:
+    fake, reader, found = sensors
+    fake.resources = chassis_resources({"Fan0": {"Health": "Critical"}}, has_subsystems=False)
+    await reader.read_all()
+    fake.mode = problem
+    if problem == "no sensors":
+        fake.resources[CHASSIS] = {}
+    elif problem == "a link to another host":
+        fake.resources[CHASSIS]["Thermal"] = {"@odata.id": "@127.0.0.1/"}
+    await reader.read_all()
+    assert [signal.value for signal in found] == ["failed"]
+    (warning,) = reader.warnings()
+    assert warning.startswith("fans and power supplies of 1 node are not read; the BMC of n1: ")
+    assert ("is not a path" in warning) == (problem == "a link to another host")
+
+
+@pytest.mark.parametrize(("redfish", "seconds"), [("", 60), ("https://{node}", 301)])
+def test_sensors_need_a_bmc_and_an_interval_in_range(redfish: str, seconds: float) -> None:
+    with pytest.raises(ValueError, match="sensors_seconds"):
+        PowerSection(redfish=redfish, sensors_seconds=seconds)

@@ -452,6 +452,8 @@ export const zhFaults = {
   "node.driver_mismatch": "NVIDIA 内核驱动与其库的版本不同。",
   "node.fabric": "节点的 NVLink 网络未就绪，CUDA 无法启动（错误 802）。",
   "node.hung": "节点内核有回应，进程没有，作业停住。",
+  "node.fan": "节点的风扇发生故障。",
+  "node.power_supply": "节点的电源模块发生故障。",
   "node.limit": "节点达到操作系统的某个上限。",
   "node.lost": "节点失联：无心跳、不可达、工作已丢失。",
   "node.memory": "主内存或 CPU 报告机器检查错误。",

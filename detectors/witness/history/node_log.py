@@ -1,4 +1,4 @@
-"""Select what a vendor asks about a node: its GPUs' identities, Xids, and memory errors."""
+"""Select what a vendor asks about a node: its GPUs' identities, errors, sensors and tests."""
 
 from collections import Counter
 from typing import Any, Final
@@ -7,7 +7,7 @@ import msgspec
 
 from outrider.signals import Signal
 
-KINDS: Final = frozenset({"xid", "sxid", "ecc", "row_remap", "gpu_count"})
+KINDS: Final = frozenset({"xid", "sxid", "ecc", "row_remap", "gpu_count", "sensor"})
 #: Entries of one kind for each node and day. The last one says that there were more.
 DAILY_MAX: Final = 200
 #: A count of corrected errors is noted once in this time at most, seconds.
@@ -23,7 +23,8 @@ class NodeEntry(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, t
 
     Attributes:
         wall: seconds since 1970.
-        kind: `xid`, `sxid`, `ecc`, `row_remap`, `gpu` (an identity), or `more` (the day's limit).
+        kind: `xid`, `sxid`, `ecc`, `row_remap`, `sensor`, `gpu` (an identity), or `more` (the
+            day's limit).
         values: the code, the counts, or the identity.
     """
 
@@ -63,6 +64,8 @@ class NodeLog:
             self._add_identities(signal, wall)
         elif signal.kind in ("ecc", "row_remap"):
             self._add_counts(signal, wall)
+        elif signal.kind == "sensor":
+            self._add_sensor(signal, wall)
         elif isinstance(signal.value, int | float):
             self._append(signal, wall, signal.kind, {"code": f"{signal.value:g}"})
 
@@ -78,6 +81,15 @@ class NodeLog:
             if isinstance(gpu, dict):
                 known = (key for key in _IDENTITY if gpu.get(key) not in (None, ""))
                 self._append(signal, wall, "gpu", {key: str(gpu[key])[:80] for key in known})
+
+    def _add_sensor(self, signal: Signal, wall: float) -> None:
+        part, name = (str(signal.data.get(key))[:120] for key in ("part", "name"))
+        sensor = (signal.node, signal.kind, part, name)
+        state = str(signal.value)[:20]
+        if self._noted.get(sensor, (0.0, None))[1] == state:
+            return
+        if self._append(signal, wall, signal.kind, {"part": part, "name": name, "state": state}):
+            self._noted[sensor] = wall, state
 
     def _add_counts(self, signal: Signal, wall: float) -> None:
         data = signal.data
