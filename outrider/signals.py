@@ -34,6 +34,8 @@ KINDS: Final[dict[str, Layer]] = {
     "reclaim": "hardware",
     # A fan, a power supply or their redundancy; the value is `failed` or `ok`.
     "sensor": "hardware",
+    # The result of an active test of a node: `passed`, `failed` or `unknown`.
+    "node_check": "hardware",
     # What other tools report of a node; the value is `failed`, `warning` or `ok`.
     "node_report": "hardware",
     "collective_timeout": "communication",
@@ -321,6 +323,17 @@ class SensorPayload(Payload):
 
     part: SensorPart | None = None
     name: Annotated[str, msgspec.Meta(max_length=120)] = "a sensor"
+
+
+NodeCheckResult = Literal["passed", "failed", "unknown"]
+CheckOccasion = Literal["spare", "crash_loop", "repair", "preflight"]
+
+
+class NodeCheckPayload(Payload):
+    """Why a node was tested. `order`: identifies a test that the council has asked for."""
+
+    occasion: CheckOccasion = "preflight"
+    order: Annotated[str, msgspec.Meta(max_length=64)] = ""
 
 
 class StepPayload(Payload):
@@ -883,6 +896,7 @@ PAYLOADS: Final[dict[str, type[Payload]]] = {
     "storage": StoragePayload,
     "reclaim": Payload,
     "sensor": SensorPayload,
+    "node_check": NodeCheckPayload,
     "node_report": Payload,
     "collective_timeout": CollectiveTimeoutPayload,
     "collective_error": CollectiveErrorPayload,

@@ -22,7 +22,7 @@ from collectors.agent.slots import RankIdentity
 from collectors.runtime.pidfd import process_start_ticks
 from outrider.errors import InputError
 from outrider.protocol.wire import UNREADABLE, Order
-from outrider.signals import KINDS, SignalData
+from outrider.signals import KINDS, NodeCheckResult, SignalData
 from outrider.timeout_order import SiteTimeouts
 
 #: A flight record of thousands of groups fits.
@@ -146,11 +146,19 @@ class JobDescription(msgspec.Struct, kw_only=True):
             raise ValueError("a job needs one of `slots`, `nodes` and `members`")
 
 
+class PreflightReport(msgspec.Struct, kw_only=True):
+    """A launcher's report of this node's result in `outrider run --preflight`."""
+
+    result: NodeCheckResult
+    reason: str = ""
+
+
 class _Line(msgspec.Struct, kw_only=True):
     hello: str | None = None
     event: RankEvent | None = None
     exit: ExitReport | None = None
     job: JobDescription | str | None = None
+    preflight: PreflightReport | None = None
 
 
 def decode_line(line: bytes, frames: int = 200) -> _Line:
@@ -176,6 +184,8 @@ class ConnectionHandler(Protocol):
     def on_rank_event(self, rank: RankIdentity, event: RankEvent) -> None: ...
 
     def on_exit_report(self, report: ExitReport, uid: int) -> None: ...
+
+    def on_preflight(self, report: PreflightReport, uid: int) -> None: ...
 
     def on_job_description(self, job: JobDescription, uid: int) -> None: ...
 
@@ -447,6 +457,9 @@ class Connection:
                 self._check_job(report.job)
                 if self._within_rate(self._limits.launchers):
                     handler.on_exit_report(report, self.uid)
+            case ("launcher", _Line(preflight=PreflightReport() as preflight)):
+                if self._within_rate(self._limits.launchers):
+                    handler.on_preflight(preflight, self.uid)
             case ("launcher", _Line(job=JobDescription() as job)):
                 self._check_job(job.job)
                 self.job = job.job

@@ -15,7 +15,13 @@ from typing import Any, TypedDict, TypeVar
 import msgspec
 
 from collectors.agent.job_owners import JobOwners
-from collectors.agent.local_socket import Connection, ExitReport, JobDescription, RankEvent
+from collectors.agent.local_socket import (
+    Connection,
+    ExitReport,
+    JobDescription,
+    PreflightReport,
+    RankEvent,
+)
 from collectors.agent.loop import EventLoop
 from collectors.agent.lost_ranks import LostRankWriter, WrittenSnapshot
 from collectors.agent.partner import PartnerCopies
@@ -578,6 +584,20 @@ class RankManager:
             data["error"] = report.error[:ERROR_CHARS_MAX]
         self._owners.set_over(report.job, is_over=report.code == 0 or report.reason == "cancelled")
         self._report_exit(report.job, report.attempt, report.rank, report.pid, report.code, data)
+
+    def on_preflight(self, report: PreflightReport, uid: int) -> None:
+        """Forward this node's result in a launcher's test of its nodes."""
+        self._emit(
+            Signal(
+                t=self._loop.clock.monotonic(),
+                kind="node_check",
+                value=report.result,
+                node=self._node,
+                source="launcher",
+                data={"occasion": "preflight", "user": uid},
+                text=report.reason[:ERROR_CHARS_MAX] or None,
+            )
+        )
 
     def on_job_description(self, job: JobDescription, uid: int) -> None:
         """Forward a launcher's description of a job that starts."""

@@ -144,6 +144,7 @@ def node_sections(report: NodeReport) -> list[Section]:
         _entries(
             "Remapped rows", report.entries, ("row_remap",), f"No remapping was reported.{doubt}"
         ),
+        _entries("Tests", report.entries, ("node_check",), ""),
         _entries("Fans and power supplies", report.entries, ("sensor",), ""),
         _entries("Left out", report.entries, ("more",), ""),
     ]

@@ -16,6 +16,7 @@ from detectors.core.rules.hosts.domains import DomainRule
 from detectors.core.rules.hosts.heartbeats import HeartbeatRule
 from detectors.core.rules.hosts.host import HostRule
 from detectors.core.rules.hosts.messages import KernelMessageRule
+from detectors.core.rules.hosts.node_checks import NodeCheckRule
 from detectors.core.rules.hosts.node_reports import NodeReportRule
 from detectors.core.rules.hosts.sensors import SensorRule
 from detectors.core.rules.hosts.silent_nodes import SilenceRule
@@ -83,6 +84,7 @@ def add_rules(
             messages,
             PciePortRule(context, gpus, health.pcie, links),
             SensorRule(context),
+            NodeCheckRule(context),
             NodeReportRule(context),
             LostWitnessRule(context),
             MetricsStoreRule(context),

@@ -1,6 +1,7 @@
 """The command `outrider check-nodes`."""
 
 import asyncio
+import contextlib
 import importlib.util
 import math
 import os
@@ -94,6 +95,11 @@ def _a_number(_context: click.Context, _parameter: click.Parameter, value: float
 )
 @config_option
 @click.option("--json", "wants_json", is_flag=True, help="Print the result as one JSON object.")
+@click.option(
+    "--for-site",
+    is_flag=True,
+    help="For `[alerts.spare_check]`: test only idle GPUs, and report on this node alone.",
+)
 @click.option("--for-launcher", is_flag=True, hidden=True)
 def check_nodes(
     *,
@@ -111,6 +117,7 @@ def check_nodes(
     secret_file: str,
     config: Path | None,
     wants_json: bool,
+    for_site: bool,
     for_launcher: bool,
 ) -> int:
     """Test the GPUs and links of idle nodes, and name the bad ones.
@@ -118,7 +125,8 @@ def check_nodes(
     Run it once on each node, for example under srun, with the job's torch and NCCL settings. It
     needs no site; with the `[fleet]` of a configuration it can name a switch.
 
-    The exit status is 0 if all nodes passed, 1 if not, and 2 if they could not be tested.
+    The exit status is 0 if all nodes passed, 1 if not, and 2 if they could not be tested. With
+    --for-site it is 0 if this node passed, 1 if it failed, and 75 without a verdict on it.
     """
     environment = os.environ
     node = node or environment.get("SLURMD_NODENAME") or socket.gethostname()
@@ -126,8 +134,12 @@ def check_nodes(
     if names and node not in names:
         raise InputError(f"this node, {node}, is not among them; set --node", key="--nodes")
     count = len(names) or nnodes or 1
+    if for_site and wants_json:
+        raise InputError("prints one line, and cannot be used with --json", key="--for-site")
     if rdzv_endpoint and not names and nnodes is None:
         raise InputError("needs --nodes or --nnodes", key="--rdzv-endpoint")
+    if for_site and names and not rdzv_endpoint and "SLURM_JOB_ID" not in environment:
+        rdzv_endpoint = ",".join(f"{name}:{SLURM_PORT}" for name in names[:SLURM_COORDINATORS])
     fleet = read_config(config).get(FleetSection).nodes if config else ()
     settings = CheckSettings(
         node=node,
@@ -144,29 +156,47 @@ def check_nodes(
             link_share_min=min_link_speed,
             topology={entry.node: entry for entry in fleet},
         ),
+        needs_idle_gpus=for_site and not on_cpu,
     )
     secrets = _secrets(secret_file, count, environment)
     if importlib.util.find_spec("torch") is None:
         raise OutriderError(f"check-nodes needs the job's torch, which {sys.executable} lacks")
     try:
-        result = _run(settings, secrets)
+        result = _run(settings, secrets, ends_with_caller=for_site)
     except OutriderError as error:
         result = End(2, str(error))
+    if for_site:
+        return _report_for_site(result, node)
     if isinstance(result, End):
-        end = result
+        status = result.status
         # srun joins the output of all nodes, and the coordinator has printed the verdict.
-        if end.status == 2 or (end.text and "SLURM_STEP_ID" not in environment):
-            click.echo(f"outrider: {end.text}", err=True)
+        if status == 2 or (result.text and "SLURM_STEP_ID" not in environment):
+            click.echo(f"outrider: {result.text}", err=True)
     else:
-        own = node_results(result).get(node, NodeResult("unknown"))
-        end = End(int(not result.has_passed), "", own)
+        status = int(not result.has_passed)
         click.echo(as_json(result) if wants_json else as_text(result), err=for_launcher)
     if for_launcher:
-        click.echo(msgspec.json.encode(end.own).decode())
-    return end.status
+        click.echo(msgspec.json.encode(_own_result(result, node)).decode())
+    return status
 
 
-def _run(settings: CheckSettings, secrets: JobSecrets | None) -> Verdict | End:
+def _own_result(result: Verdict | End, node: str) -> NodeResult:
+    if isinstance(result, End):
+        return msgspec.structs.replace(result.own, reason=result.own.reason or result.text)
+    return node_results(result).get(node, NodeResult("unknown"))
+
+
+def _report_for_site(result: Verdict | End, node: str) -> int:
+    own = _own_result(result, node)
+    with contextlib.suppress(BrokenPipeError):
+        os.write(1, f"{own.reason}\n".encode())
+    return {"passed": 0, "failed": 1}.get(own.result, os.EX_TEMPFAIL)
+
+
+def _run(
+    settings: CheckSettings, secrets: JobSecrets | None, *, ends_with_caller: bool
+) -> Verdict | End:
+    from outrider.check_nodes.idle import fail_when_caller_leaves
     from outrider.check_nodes.roles import run_check
 
     columns = (TextColumn("{task.description}"), BarColumn(), MofNCompleteColumn())
@@ -176,7 +206,14 @@ def _run(settings: CheckSettings, secrets: JobSecrets | None) -> Verdict | End:
         def show(title: str, done: int, total: int) -> None:
             bar.update(task, description=title, completed=done, total=total)
 
-        return asyncio.run(run_check(settings, secrets, show))
+        async def check() -> Verdict | End:
+            work = [asyncio.create_task(run_check(settings, secrets, show))]
+            if ends_with_caller:
+                work.append(asyncio.create_task(fail_when_caller_leaves()))
+            done, _ = await asyncio.wait(work, return_when=asyncio.FIRST_COMPLETED)
+            return done.pop().result()
+
+        return asyncio.run(check())
 
 
 def _names(given: str | None, count: int | None, environment: Mapping[str, str]) -> tuple[str, ...]:

@@ -10,6 +10,7 @@ from typing import Final
 import msgspec
 
 from outrider.check_nodes import workloads
+from outrider.check_nodes.idle import require_idle_gpus
 from outrider.check_nodes.messages import (
     GRACE_SECONDS,
     LINK_ERRORS,
@@ -38,7 +39,12 @@ class CoordinatorLostError(Exception):
 async def take_part(
     endpoint: tuple[str, int], settings: CheckSettings, secrets: JobSecrets | None
 ) -> End:
-    """Work for a coordinator until it ends the check. Raises CoordinatorLostError."""
+    """Work for a coordinator until it ends the check.
+
+    Raises:
+        CoordinatorLostError: see there.
+        OutriderError: the GPUs must be idle, and are not.
+    """
     channel = await _connect(endpoint, settings.join_seconds, secrets)
     try:
         with _reserved_ports() as ports:
@@ -51,6 +57,8 @@ async def take_part(
                     return message
                 wait_seconds = message.timeout_seconds
                 tests = [_test(*piece, settings, wait_seconds) for piece in message.work]
+                if tests and settings.needs_idle_gpus:
+                    await require_idle_gpus()
                 if tests:
                     running = (run_in_worker(test, wait_seconds) for test in tests)
                     send(channel, Done(tuple(await asyncio.gather(*running))))

@@ -34,10 +34,7 @@ def as_text(verdict: Verdict) -> str:
     reasons: dict[str, list[str]] = defaultdict(list)
     for finding in verdict.findings:
         reasons[_subject(finding)].append(finding.reason)
-    lines = []
-    for subject, texts in sorted(reasons.items()):
-        more = [f"{len(texts) - REASONS_MAX} more"] if len(texts) > REASONS_MAX else []
-        lines.append(f"{subject}: {'; '.join(texts[:REASONS_MAX] + more)}")
+    lines = [f"{subject}: {_joined(texts)}" for subject, texts in sorted(reasons.items())]
     if verdict.unnamed_absent:
         absent = counted(verdict.unnamed_absent, "node")
         lines.append(f"{absent} did not join; these did: {compress(verdict.nodes)}")
@@ -58,16 +55,29 @@ def as_json(verdict: Verdict) -> str:
 
 
 def node_results(verdict: Verdict) -> dict[str, NodeResult]:
-    """Return what the launcher of each node is told. A node that was only late has not failed."""
+    """Return the result of each node for itself. A node that was only late has not failed."""
     results: dict[str, Preflight] = dict.fromkeys(verdict.nodes, "passed")
     failed: set[str] = set()
+    reasons: dict[str, list[str]] = defaultdict(list)
     for finding in verdict.findings:
         results.update(dict.fromkeys(finding.nodes, "unknown"))
         if finding.culprit != "undecided" and finding.test != "presence":
             failed.update(finding.nodes)
+        prefix = {"node": "", "switch": f"switch {finding.switch}: ", "undecided": "undecided: "}
+        for node in finding.nodes:
+            reasons[node].append(prefix[finding.culprit] + finding.reason)
     results.update(dict.fromkeys(failed, "failed"))
     left = len(results) + verdict.unnamed_absent - len(failed)
-    return {node: NodeResult(result, left) for node, result in results.items()}
+    passed = " ".join((summary(verdict) if verdict.has_passed else "Passed.", *verdict.notes))
+    return {
+        node: NodeResult(result, left, _joined(reasons[node]) or passed)
+        for node, result in results.items()
+    }
+
+
+def _joined(reasons: list[str]) -> str:
+    more = [f"{len(reasons) - REASONS_MAX} more"] if len(reasons) > REASONS_MAX else []
+    return "; ".join(reasons[:REASONS_MAX] + more)
 
 
 def _subject(finding: Finding) -> str:

@@ -50,6 +50,8 @@ async def _coordinate(coordinator: Coordinator, own: "asyncio.Task[End]", node: 
     except OutriderError as error:
         failure = End(2, str(error))
         await coordinator.dismiss(lambda _: failure)
+        if own.done() and isinstance(cause := own.exception(), OutriderError):
+            raise cause from None
         raise
     else:
         status = int(not verdict.has_passed)

@@ -15,6 +15,7 @@ class CheckSettings:
         endpoints: of the nodes that may coordinate. The first that answers does.
         join_seconds: how long nodes wait for each other.
         timeout_seconds: how long one test may take.
+        needs_idle_gpus: leave the check as soon as another process uses a GPU.
     """
 
     node: str
@@ -25,3 +26,4 @@ class CheckSettings:
     join_seconds: float
     timeout_seconds: float
     criteria: Criteria
+    needs_idle_gpus: bool = False

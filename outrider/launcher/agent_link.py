@@ -182,6 +182,22 @@ class AgentLink:
             writer.close()
 
 
+def report_preflight(path: str, result: str, reason: str) -> None:
+    """Report this node's result to its agent, if one answers. The launcher may end right after."""
+    lines = (
+        {"hello": "launcher", "pid": os.getpid()},
+        {"preflight": {"result": result, "reason": reason}},
+    )
+    with contextlib.suppress(OSError, ValueError), socket.socket(socket.AF_UNIX) as connection:
+        connection.settimeout(ANSWER_SECONDS)
+        connection.connect(path)
+        check_listener(connection)
+        connection.sendall(b"".join(json.dumps(line).encode() + b"\n" for line in lines))
+        connection.shutdown(socket.SHUT_WR)
+        while connection.recv(4096):  # until the agent has read both
+            pass
+
+
 def description_line(job: str, start: Start, batch_host: str, *, is_short: bool) -> bytes:
     """Return the line that describes an attempt: the place of every rank that `start` names.
 

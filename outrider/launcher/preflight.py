@@ -15,6 +15,7 @@ from typing import Final
 import msgspec
 
 from outrider.errors import InputError
+from outrider.launcher.agent_link import report_preflight
 from outrider.launcher.coordinator import NO_NODE
 from outrider.launcher.launch_plan import LaunchOptions, allocated_nodes, endpoint_text
 from outrider.launcher.messages import Preflight
@@ -29,10 +30,12 @@ class NodeResult(msgspec.Struct, frozen=True):
 
     Attributes:
         nodes_left: how many of all nodes have not failed; None: it is not known.
+        reason: what was found, in one line.
     """
 
     result: Preflight
     nodes_left: int | None = None
+    reason: str = ""
 
 
 def check_arguments(
@@ -77,6 +80,8 @@ def run_preflight(
         if done.returncode == 2:
             raise InputError("the check of nodes did not start", key="--preflight") from None
         own = NodeResult("unknown")
+    if options.agent:
+        report_preflight(options.agent, own.result, own.reason)
     needed = 1 if options.join else options.plan.nodes_min
     if own.nodes_left is not None and own.nodes_left < needed:
         if options.join:

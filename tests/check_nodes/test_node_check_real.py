@@ -6,10 +6,13 @@ import os
 import signal
 import subprocess
 import sys
+from pathlib import Path
 
 import pytest
 
+from drills.harness.emulated_node import EmulatedNode
 from outrider.cli.shell import main
+from outrider.system.linux import free_ports
 
 ANY_SPEED = ["--min-gpu-speed=0", "--min-link-speed=0"]
 
@@ -34,6 +37,7 @@ def on_nodes(*arguments):
         (["--nnodes=2"], "--rdzv-endpoint: is needed"),
         (["--rdzv-endpoint=127.0.0.1:1"], "needs --nodes or --nnodes"),
         (["--rails=ib0,,ib1"], "--rails: "),
+        (["--for-site", "--json"], "--for-site: "),
         (["--timeout=nan"], "nan is not a number"),
         (["--secret-file=no-such-file"], "no-such-file"),
     ],
@@ -103,3 +107,54 @@ def test_only_active_rdma_ports_count(tmp_path):
         (port / "state").write_text(f"{state}\n")
         (port / "rate").write_text(f"{rate} Gb/sec (4X NDR)\n")
     assert active_ports(tmp_path) == "1 x 200 Gb/sec + 2 x 400 Gb/sec"
+
+
+@pytest.fixture
+def emulated(tmp_path, monkeypatch):
+    node = EmulatedNode(tmp_path / "node", gpus=2, ports=1)
+    monkeypatch.setenv("LD_LIBRARY_PATH", str(Path(node.settings()["nvml_library"]).parent))
+    for name, value in node.environment().items():
+        monkeypatch.setenv(name, value)
+    yield node
+    node.close()
+
+
+@pytest.mark.real
+@pytest.mark.parametrize("case", ["in use", "no driver"])
+def test_a_check_for_the_site_leaves_gpus_alone_unless_they_are_known_to_be_idle(emulated, case):
+    if case == "in use":
+        emulated.gpus.set(1, pid=4242)
+    else:
+        emulated.gpus.set_init(9)
+    done = run("outrider.cli.shell", "check-nodes", "--for-site")
+    assert done.returncode == 75
+    assert done.stdout.startswith("the GPUs are not known to be idle: ")
+    assert ("process 4242 uses GPU 1" in done.stdout) == (case == "in use")
+
+
+@pytest.mark.real
+def test_a_check_for_the_site_reports_on_each_node_alone(emulated):
+    if subprocess.run(["unshare", "--net", "true"], capture_output=True).returncode:
+        pytest.skip("no right to make a namespace")
+    faults = ("--nodes=3", "--fault=n1=wrong-result")
+    done = run("drills.harness.checked_nodes", *faults, "--", "--gpus=1", "--for-site", *ANY_SPEED)
+    assert done.returncode == 1
+    assert sorted(line.partition(".")[0] for line in done.stdout.splitlines()) == [
+        "Passed",
+        "Passed",
+        "matrix product on GPU 0: wrong result",
+    ]
+
+
+@pytest.mark.real
+def test_a_check_for_the_site_ends_when_its_caller_has_left():
+    (port,) = free_ports(1)
+    waiting = ["--nnodes=2", f"--rdzv-endpoint=127.0.0.1:{port}", "--join-timeout=86400"]
+    command = [sys.executable, "-m", "outrider.cli.shell", "check-nodes", "--for-site", "--cpu"]
+    process = subprocess.Popen([*command, *waiting, "--secret-file=none"], stdout=subprocess.PIPE)
+    try:
+        process.stdout.close()
+        assert process.wait(300) == 75
+    finally:
+        process.kill()
+        process.wait()

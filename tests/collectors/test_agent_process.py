@@ -21,7 +21,7 @@ from collectors.agent.spool import read_segment
 from drills.harness.emulated_node import EmulatedNode
 from drills.harness.fake_witness import AgentClient
 from outrider.config.security import write_secret
-from outrider.launcher.agent_link import AgentLink
+from outrider.launcher.agent_link import AgentLink, report_preflight
 from outrider.protocol import area, cells, progress_page
 
 pytestmark = pytest.mark.real
@@ -121,6 +121,18 @@ def test_forwards_rank_events_and_rejects_hardware_signals(
     step = site.witnesses[0].first("step")  # Python writes NaN, which JSON lacks
     assert repr(step.data["loss"]) == "nan" and step.data["grad_norm"] == float("-inf")
     rank.close()
+
+
+def test_forwards_the_result_of_a_preflight(make_site: Callable[..., Site]) -> None:
+    site = make_site()
+    site.start()
+    launcher = AgentClient(site.socket)  # waits until the agent listens
+    launcher.request({"hello": "launcher", "pid": os.getpid()})
+    launcher.close()
+    report_preflight(str(site.socket), "failed", "matrix product on GPU 0: wrong result")
+    found = site.witnesses[0].first("node_check")
+    assert (found.node, found.source, found.value) == ("n1", "launcher", "failed")
+    assert found.text == "matrix product on GPU 0: wrong result"
 
 
 def test_forwards_job_and_exits_from_a_launcher_once(make_site: Callable[..., Site]) -> None:

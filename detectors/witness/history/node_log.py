@@ -7,7 +7,7 @@ import msgspec
 
 from outrider.signals import Signal
 
-KINDS: Final = frozenset({"xid", "sxid", "ecc", "row_remap", "gpu_count", "sensor"})
+KINDS: Final = frozenset({"xid", "sxid", "ecc", "row_remap", "gpu_count", "sensor", "node_check"})
 #: Entries of one kind for each node and day. The last one says that there were more.
 DAILY_MAX: Final = 200
 #: A count of corrected errors is noted once in this time at most, seconds.
@@ -23,8 +23,8 @@ class NodeEntry(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, t
 
     Attributes:
         wall: seconds since 1970.
-        kind: `xid`, `sxid`, `ecc`, `row_remap`, `sensor`, `gpu` (an identity), or `more` (the
-            day's limit).
+        kind: `xid`, `sxid`, `ecc`, `row_remap`, `sensor`, `node_check`, `gpu` (an identity), or
+            `more` (the day's limit).
         values: the code, the counts, or the identity.
     """
 
@@ -64,6 +64,8 @@ class NodeLog:
             self._add_identities(signal, wall)
         elif signal.kind in ("ecc", "row_remap"):
             self._add_counts(signal, wall)
+        elif signal.kind == "node_check":
+            self._add_check(signal, wall)
         elif signal.kind == "sensor":
             self._add_sensor(signal, wall)
         elif isinstance(signal.value, int | float):
@@ -81,6 +83,17 @@ class NodeLog:
             if isinstance(gpu, dict):
                 known = (key for key in _IDENTITY if gpu.get(key) not in (None, ""))
                 self._append(signal, wall, "gpu", {key: str(gpu[key])[:80] for key in known})
+
+    def _add_check(self, signal: Signal, wall: float) -> None:
+        """Note a result. That of an order is repeated until the council has it."""
+        order = signal.data.get("order")
+        if order and self._noted.get((signal.node, signal.kind), (0.0, None))[1] == order:
+            return
+        occasion = str(signal.data.get("occasion"))[:20]
+        if self._append(
+            signal, wall, signal.kind, {"result": str(signal.value)[:20], "occasion": occasion}
+        ):
+            self._noted[signal.node, signal.kind] = wall, order
 
     def _add_sensor(self, signal: Signal, wall: float) -> None:
         part, name = (str(signal.data.get(key))[:120] for key in ("part", "name"))
