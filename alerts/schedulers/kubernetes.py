@@ -163,6 +163,20 @@ class KubernetesScheduler:
             note = f"{name} is in service again"
         return Done(status="done", note=note)
 
+    async def remove_taints(self) -> list[str]:
+        """Remove Outrider's taint from all nodes, and return those that had it."""
+
+        def make_patch(node: JsonObject) -> JsonObject | None:
+            others = _other_taints(node)
+            is_tainted = len(others) < len(node["spec"].get("taints") or ())
+            return {"spec": {"taints": others or None}} if is_tainted else None
+
+        nodes, _ = await self._api.list("/api/v1/nodes")
+        tainted = sorted(node["metadata"]["name"] for node in nodes if make_patch(node))
+        for name in tainted:
+            await self._change_node(name, make_patch)
+        return tainted
+
     async def restart(self, order: Data) -> Done:
         job = order_job(order)
         labelled = await self._pods(job)

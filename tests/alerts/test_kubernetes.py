@@ -126,6 +126,15 @@ async def test_release_reverts_quarantine(
     assert node["metadata"]["annotations"] == {}
 
 
+async def test_uninstalling_leaves_a_quarantined_node_cordoned_without_the_taint(both) -> None:
+    kube, scheduler = both
+    other = {"key": "site/own", "effect": "NoSchedule"}
+    kube.nodes["n2"]["spec"]["taints"] = [other]
+    await scheduler.quarantine(order(node="n2"))
+    assert await scheduler.remove_taints() == ["n2"]
+    assert kube.nodes["n2"]["spec"] == {"unschedulable": True, "taints": [other]}
+
+
 async def test_release_keeps_earlier_cordon(both) -> None:
     kube, scheduler = both
     kube.nodes["n2"]["spec"]["unschedulable"] = True
