@@ -32,6 +32,7 @@ from alerts.disabled_targets import CircuitBreaker, DisabledTargets
 from alerts.registry import make_senders
 from alerts.schedulers.base import SchedulerSender
 from alerts.schedulers.launcher import RESTART, LauncherRestarts
+from alerts.schedulers.outdated import LateOrders
 from alerts.schedulers.watch import SchedulerWatch
 from alerts.sender import Attempt, Sender
 from detectors.ledger import make_ledger
@@ -250,6 +251,7 @@ class Deliverer:
         self.disabled_targets = DisabledTargets(self.ledger, breakers)
         self.pause = ActionPause(self.ledger)
         self.launchers = LauncherRestarts(self.ledger, check=self.settings.spare_check)
+        self._late_orders = LateOrders(self.ledger)
         self._in_flight: set[str] = set()
         #: Row whose attempt just ended -> (its attempts before, until when to remember it).
         self._recent: dict[str, tuple[int, float]] = {}
@@ -440,6 +442,10 @@ class Deliverer:
 
     async def _send(self, route: Route, row: OutboxRow) -> Attempt:
         try:
+            if isinstance(route.sender, SchedulerSender) and (
+                dropped := await self._late_orders.drop_if_outdated(row, time.monotonic())
+            ):
+                return dropped
             if row.type != RESTART:
                 return await route.sender.send(row, time.time())
             done = await self.launchers.restart(row)

@@ -358,6 +358,17 @@ class CouncilView(msgspec.Struct):
     recovery: _Recovery = msgspec.field(default_factory=_Recovery)
     standstills: dict[str, _StandingJob] = {}
     conditions: dict[str, JobCondition] = {}
+    version: int = 1
+
+    @property
+    def has_job_controller(self) -> bool:
+        """Whether the leader stores the conditions of jobs; one of an earlier release does not."""
+        return self.version >= 4
+
+    def is_training(self, job: str) -> bool:
+        """Return whether a job makes steps, and needs nothing from its controller."""
+        condition = self.conditions.get(job)
+        return condition is None or condition.state is Lifecycle.TRAINING
 
     def standing(self, now: float, wall: float) -> dict[str, Standstill]:
         """Return the jobs that stand. `now`: the ledger's clock; `wall`: seconds since 1970."""

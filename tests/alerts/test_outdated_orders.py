@@ -1,0 +1,40 @@
+"""An order that waited for its scheduler is carried out only if it is still wanted."""
+
+import msgspec
+import pytest
+
+from alerts.schedulers.outdated import outcome_if_outdated
+from detectors.ledger.views import CouncilView
+from drills.harness.deliveries import row
+
+RESTART = msgspec.structs.replace(row("a", "job.restart.requested", job="llm"), action="restart")
+DRAIN = msgspec.structs.replace(row("b", "node.drain.requested", node="n1"), action="drain")
+
+
+def council(**fields):
+    return msgspec.convert({"version": 4} | fields, CouncilView)
+
+
+def job_in(state):
+    return {"llm": {"state": state, "launch": "1", "attempt": 1, "since": 0}}
+
+
+@pytest.mark.parametrize(
+    ("order", "state", "is_dropped"),
+    [
+        (RESTART, {}, True),
+        (RESTART, {"conditions": job_in("training")}, True),
+        (RESTART, {"conditions": job_in("recovering")}, False),
+        (RESTART, {"conditions": job_in("failed")}, False),
+        (DRAIN, {}, True),
+        (DRAIN, {"recovery": {"drained": {"n1": "i1"}}}, False),
+        (DRAIN, {"recovery": {"quarantined": {"n1": "i1"}}}, False),
+    ],
+)
+def test_an_order_is_dropped_once_its_job_trains_or_its_node_was_released(order, state, is_dropped):
+    assert (outcome_if_outdated(order, council(**state)) is not None) is is_dropped
+
+
+@pytest.mark.parametrize("order", [RESTART, DRAIN])
+def test_nothing_is_dropped_under_a_leader_of_an_earlier_release(order):
+    assert outcome_if_outdated(order, council(version=3)) is None
