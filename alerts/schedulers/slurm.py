@@ -128,7 +128,7 @@ class SlurmScheduler:
             if error.code != "no_such_job":
                 raise
             return ScheduledJob(state="gone")
-        return None if "COMPLETING" in job.states else _scheduled(job)  # that hides its fate
+        return _scheduled(job)
 
     async def quarantine(self, order: Data) -> Done:
         return await self.drain(order)
@@ -612,7 +612,9 @@ def _excluded_by_user(job: SlurmJob) -> set[str]:
 
 def _scheduled(job: SlurmJob) -> ScheduledJob:
     state: SchedulerState = "running"
-    if "PENDING" in job.states:
+    if "COMPLETING" in job.states:
+        state = "ending"
+    elif "PENDING" in job.states:
         # Slurm itself holds a job whose required nodes do not fit.
         state = "held" if job.held and job.reason != "BadConstraints" else "pending"
     elif job.states & SUSPENDED:

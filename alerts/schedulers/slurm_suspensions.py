@@ -1,4 +1,4 @@
-"""Tell the witnesses which of their stalled jobs Slurm has suspended.
+"""Tell the witnesses which of their stalled jobs Slurm has suspended, or is ending.
 
 Some seconds before a witness reports a hang, it asks the job's nodes where the ranks are, and the
 schedulers whether they have stopped the job. So Slurm gets one request for each stalled job, and
@@ -84,7 +84,7 @@ def suspension_signal(
 ) -> Signal | None:
     """Return what the witnesses must know of a job; None: it was never suspended."""
     data: SignalData = {"launch": question.launch} if question.launch else {}
-    if job.states & SUSPENDED:
+    if job.states & {*SUSPENDED, "COMPLETING"}:  # ranks that save after SIGTERM do not hang
         value = "suspended"
         if "SUSPENDED" in job.states:  # Slurm's clock of the job goes on after a signal
             data["ran_s"] = job.seconds_before_suspend

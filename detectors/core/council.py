@@ -74,6 +74,7 @@ class CouncilState(TypedDict):
         odd: witnesses that alone find many nodes late -> since when.
         starts: job -> its submission and attempt.
         standstills: job -> its `Outage`; `conditions`: its `JobCondition`, unless it trains.
+        start_seconds: job -> how long its slowest start took.
     """
 
     incidents: list[Any]
@@ -88,6 +89,7 @@ class CouncilState(TypedDict):
     starts: NotRequired[dict[str, tuple[str, int]]]
     standstills: NotRequired[dict[str, object]]
     conditions: NotRequired[dict[str, object]]
+    start_seconds: NotRequired[dict[str, float]]
 
 
 class Council:
@@ -338,6 +340,8 @@ class Council:
                 ):
                     return []  # a new leader gets the last phase again, which may be an old job's
                 state = self.cluster.phase(signal, payload, now)
+                if state is not None and state.phase == "init":
+                    self.jobs.touch(state.name)
                 if state is not None and state.follows_a_run:
                     # The snapshots of the next run have lower steps, and are progress all the same.
                     state.follows_a_run = False
@@ -506,6 +510,7 @@ class Council:
             "repairs": msgspec.to_builtins(self.repairs.wanted),
             "standstills": msgspec.to_builtins(self.jobs.outages.jobs),
             "conditions": msgspec.to_builtins(self.jobs.conditions),
+            "start_seconds": dict(self.jobs.starts.longest_seconds),
             "spares_moved": self.store.spares_moved,
             "starts": {
                 name: (state.launch, state.attempt) for name, state in self.cluster.jobs.items()
@@ -529,6 +534,7 @@ class Council:
         self.repairs.wanted = msgspec.convert(state.get("repairs", {}), dict[str, WantedRepair])
         self.jobs.outages.jobs = msgspec.convert(state.get("standstills", {}), dict[str, Outage])
         self.jobs.conditions = msgspec.convert(state.get("conditions", {}), dict[str, JobCondition])
+        self.jobs.starts.longest_seconds = dict(state.get("start_seconds", {}))
         if version < 2:
             self.store.correct_states()
         if version < 3:

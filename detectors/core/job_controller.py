@@ -11,10 +11,18 @@ from typing import Final
 
 from detectors.core.causality import is_exit
 from detectors.core.incident_store import IncidentLifecycle
-from detectors.core.job_states import JobFacts, Step, WantedRestart, derive, is_outage
+from detectors.core.job_states import (
+    CAUSE_SECONDS,
+    JobFacts,
+    Step,
+    WantedRestart,
+    derive,
+    is_outage,
+)
 from detectors.core.node_suspects import NodeSuspects
 from detectors.core.outages import STOP_FAULTS, Outages
 from detectors.core.recovery import NewestRestart
+from detectors.core.start_times import StartTimes
 from detectors.core.state import JobState
 from outrider.catalogue import FAULTS
 from outrider.incidents import (
@@ -45,6 +53,7 @@ class JobController:
         self.conditions: dict[str, JobCondition] = {}
         self.outages = Outages(lifecycle)
         self.suspects = NodeSuspects(lifecycle.store)
+        self.starts = StartTimes()
         self._quorum = lifecycle.quorum
         self._votes = lifecycle.vote_table
         self._store = lifecycle.store
@@ -77,6 +86,7 @@ class JobController:
             self._forget(state.name)
             return []
         facts = self._facts(state, now)
+        self._store.unsaved |= self.starts.note(state, is_starting=facts.is_starting, now=now)
         had_outage = facts.is_down
         decisions = self.outages.follow(state, lambda stop: is_outage(facts, stop), now)
         if decisions or had_outage != self.outages.is_down(state):
@@ -91,7 +101,7 @@ class JobController:
         return decisions + self.outages.show(state, condition, now)
 
     def _restart(self, state: JobState, now: float) -> list[Decision]:
-        incident = self._asking_for_restart(state)
+        incident = self._asking_for_restart(state, now)
         return self._store.restart(incident, state, now) if incident is not None else []
 
     def _publish(self, state: JobState, condition: JobCondition, facts: JobFacts) -> None:
@@ -117,7 +127,7 @@ class JobController:
     ) -> list[Decision]:
         """Handle a new attempt of a job, whose ranks were on `slots_before`."""
         self.suspects.note_start(state, slots_before, now)
-        self._touch(state.name)
+        self.touch(state.name)
         decisions: list[Decision] = []
         for job in self.outages.displaced_by(state):
             decisions += self.outages.give_up(job, f"{state.name} has got its GPUs", now)
@@ -137,10 +147,12 @@ class JobController:
 
     def _forget(self, job: str) -> None:
         self._store.unsaved |= self.conditions.pop(job, None) is not None
+        self.starts.forget(job)
         if self._touched is not None:
             self._touched.discard(job)
 
-    def _touch(self, job: str) -> None:
+    def touch(self, job: str) -> None:
+        """Look at a job in the next turn."""
         if self._touched is not None:
             self._touched.add(job)
 
@@ -149,7 +161,7 @@ class JobController:
     def note_incident(self, incident: Incident, now: float) -> None:
         """Count a confirmed failure of a job, and make it part of an outage that has begun."""
         for job in incident.jobs:
-            self._touch(job)
+            self.touch(job)
         state = self._store.cluster.jobs.get(incident.subject.job or "")
         is_own = incident.fault.startswith("job.") or is_exit(incident)
         if state is None or not is_own or incident.jobs.get(state.name) != state.attempt:
@@ -164,10 +176,15 @@ class JobController:
             incident.details.outage = first.id if first is not None else None
 
     def waiting_jobs(self, incident: Incident, now: float) -> set[str]:
-        """Return the incident's jobs whose restart waits, because their storage hangs."""
+        """Return the incident's jobs whose restart waits for storage, or for their description."""
         if incident.response != "restart" or incident.reason_code == "command":
             return set()
-        return {job for job in incident.jobs if self._hanging_storage(job, now)}
+        states = filter(None, map(self._store.cluster.jobs.get, incident.jobs))
+        return {
+            state.name
+            for state in states
+            if self._hanging_storage(state.name, now) or self._may_have_left(state, incident, now)
+        }
 
     # --- facts ---
 
@@ -188,6 +205,9 @@ class JobController:
             is_given_up=self.outages.is_given_up(state),
             is_starting=is_starting,
             phase_seconds=self._phase_seconds(state, stop, is_starting),
+            start_seconds=self.starts.longest_seconds.get(state.name)
+            if state.phase in (None, "init", "compile", "train")
+            else None,
             scheduled=recovery.nodes.schedulers.job(state),
             restart=restart,
             is_saving=restart is not None and self._is_saving(restart),
@@ -250,7 +270,7 @@ class JobController:
             return False
         schedulers = self._recovery.nodes.schedulers
         scheduled = schedulers.job(state)
-        if scheduled is None or scheduled.state not in ("running", "pending"):
+        if scheduled is None or scheduled.state not in ("running", "pending", "failed"):
             return False
         offer = schedulers.offer(state)
         # A node that was taken since, and is idle again, is a new offer.
@@ -267,7 +287,7 @@ class JobController:
             return "paused"
         return f"maintenance of {job}" if guard.maintained([job], []) else ""
 
-    def _asking_for_restart(self, state: JobState) -> Incident | None:
+    def _asking_for_restart(self, state: JobState, now: float) -> Incident | None:
         """Return the open incident that wants a job's present attempt ended.
 
         That is one about this attempt, or one that has taken out a node on which it has started.
@@ -284,6 +304,7 @@ class JobController:
             if incident.response == "restart"
             and incident.state in CONFIRMED
             and (taken_out(incident) or incident.fault != "domain.lost")
+            and not self._may_have_left(state, incident, now)
             and (
                 incident.jobs.get(state.name, -1) >= state.attempt
                 or (
@@ -298,7 +319,7 @@ class JobController:
         return next(decided, found[0] if found else None)
 
     def _wanted_restart(self, state: JobState, now: float) -> WantedRestart | None:
-        incident = self._asking_for_restart(state)
+        incident = self._asking_for_restart(state, now)
         if incident is None or state.ended or state.is_inactive:
             return None
         recovery = self._recovery
@@ -332,3 +353,17 @@ class JobController:
             ):
                 return incident.subject.mount or incident.subject.server or incident.explanation
         return ""
+
+    def _may_have_left(self, state: JobState, incident: Incident, now: float) -> bool:
+        """Return whether a job runs on other nodes than an incident's, or may do so.
+
+        Its launchers can have moved it while the site was down. The ranks of the new attempt are
+        then often heard before its description, which names their nodes.
+        """
+        if not (nodes := taken_out(incident)):
+            return False
+        if state.job.attempt != state.attempt:
+            return now < state.began_t + CAUSE_SECONDS
+        has_order = self._recovery.newest_restart(state) is not None  # it may move to these nodes
+        is_elsewhere = state.node_ranks.keys().isdisjoint(nodes)
+        return is_elsewhere and not has_order and not self.outages.is_down(state)

@@ -10,6 +10,7 @@ from dataclasses import dataclass
 from enum import Enum, auto
 from typing import Final
 
+from detectors.core.job_stops import pause_seconds
 from detectors.core.recovery import NewestRestart
 from detectors.core.scheduler_view import ScheduledJob
 from outrider.config.policy import Policy
@@ -34,6 +35,8 @@ TEARDOWN_SECONDS: Final = 15.0
 #: How long some pods of a job may hold their GPUs while others wait for a node, before operators
 #: are notified. A drained pod is replaced within seconds, or after the pull of an image.
 PARTIAL_SECONDS: Final = 300.0
+#: A job without a step time is not reported as down before this time, however fast it has started.
+SLOW_START_SECONDS: Final = 180.0
 #: Refusals that do not pass by themselves.
 _FINAL_REFUSALS: Final = frozenset({"crash_loop", "approval"})
 
@@ -73,6 +76,7 @@ class JobFacts:
         is_down: it has an outage; `is_given_up`: no one wants this attempt back.
         is_starting: it has not finished a step yet.
         phase_seconds: the limit of its present phase.
+        start_seconds: its slowest start so far; None: unknown, or it neither starts nor trains.
         scheduled: what its scheduler says; None: nothing.
         restart: the last decision on its restart; `is_saving`: that waits for a snapshot.
         effect_due_t: by when an ordered restart must have started the next attempt.
@@ -97,6 +101,7 @@ class JobFacts:
     is_given_up: bool = False
     is_starting: bool = False
     phase_seconds: float = 0.0
+    start_seconds: float | None = None
     scheduled: ScheduledJob | None = None
     restart: NewestRestart | None = None
     is_saving: bool = False
@@ -148,6 +153,8 @@ def is_outage(facts: JobFacts, stop: JobStop) -> bool:
             return False
         case "suspended" | "held" if facts.order is None:
             return overdue
+        case "ending" if facts.order is None and stop.kind in ("stopped", "quiet"):
+            return stop.seconds > PARTIAL_SECONDS
     if stop.kind == "finished":
         return bool(stop.ranks_left) and stop.seconds > facts.phase_seconds
     if stop.kind not in ("stopped", "quiet", "cancelled") or facts.scheduler_failure:
@@ -156,7 +163,17 @@ def is_outage(facts: JobFacts, stop: JobStop) -> bool:
         return True
     if facts.scheduler_state == "partial" or (stop.kind == "stopped" and facts.keeps_launchers):
         return stop.seconds > PARTIAL_SECONDS
-    return facts.scheduler_state == "pending" and overdue
+    if facts.scheduler_state == "pending":
+        return overdue
+    return stop.kind == "quiet" and _is_slower_than_its_starts(facts, stop)
+
+
+def _is_slower_than_its_starts(facts: JobFacts, stop: JobStop) -> bool:
+    """Return whether a job has made no progress for several times as long as it takes to start."""
+    if facts.start_seconds is None:
+        return False
+    usual_seconds = max(facts.start_seconds, stop.step_seconds)
+    return stop.seconds > max(SLOW_START_SECONDS, pause_seconds(facts.policy, usual_seconds))
 
 
 def _was_stopped_for_a_fault(facts: JobFacts, stop: JobStop) -> bool:
@@ -166,7 +183,9 @@ def _was_stopped_for_a_fault(facts: JobFacts, stop: JobStop) -> bool:
         return False
     stopped_t = facts.now - stop.seconds
     if stop.kind == "quiet":
-        return stopped_t <= restart.decided_t + VIEW_LAG_SECONDS
+        # If the witnesses report a hang by then, they know better when it began.
+        hung_seconds = pause_seconds(facts.policy, stop.step_seconds) + VIEW_LAG_SECONDS
+        return stop.seconds > hung_seconds and stopped_t <= restart.decided_t + VIEW_LAG_SECONDS
     if restart.refused is None:
         is_open = restart.outcome is None or restart.error_code == "no_spare"
         return is_open or stopped_t <= facts.effect_due_t
@@ -334,10 +353,12 @@ def _ends(facts: JobFacts) -> Finding | None:
 def _is_down(facts: JobFacts) -> Finding | None:
     if not facts.is_down:
         return None
-    if facts.stop is not None and facts.stop.kind == "hang":
+    if facts.stop is not None and facts.stop.kind in ("hang", "quiet"):
         limit_t = facts.since + facts.phase_seconds
         if facts.now < limit_t + TEARDOWN_SECONDS:
             why = "Outrider waits for the limit of its phase before a restart: it may only be slow"
+            if facts.stop.kind == "quiet":
+                why = f"It takes much longer than its earlier starts. {why}"
             return Finding(Lifecycle.STALLED, "waiting", why, facts.advice, limit_t)
     elif not facts.fault and facts.now < facts.since + CAUSE_SECONDS:
         why = "Its witnesses are confirming the cause"

@@ -1,9 +1,16 @@
 """Whether a job moves, hangs or has ended, as one witness reports it in its view."""
 
+from typing import Final
+
 from detectors.core.state import JobState
 from detectors.core.window import NEVER
 from outrider.config.policy import Policy
 from outrider.incidents import JobStop, StopKind
+
+#: A job is quiet after this many seconds and usual steps without progress. That is before it counts
+#: as hung, so that its scheduler has been asked by then whether a person has stopped it.
+QUIET_SECONDS: Final = 10.0
+QUIET_STEPS: Final = 2.5
 
 
 def job_stop(state: JobState, *, hangs: bool, policy: Policy, now: float) -> JobStop | None:
@@ -48,4 +55,6 @@ def _is_quiet(state: JobState, policy: Policy, now: float) -> bool:
     """Return whether a job that reports its progress has reported none for several steps."""
     is_busy = state.reported and state.phase not in ("idle", "end")
     since = state.began_t if state.progress_t == NEVER else state.progress_t
-    return is_busy and now >= since + pause_seconds(policy, state.steps.value or 0.0)
+    step_seconds = state.steps.value or 0.0
+    early_seconds = max(QUIET_SECONDS, QUIET_STEPS * step_seconds)
+    return is_busy and now >= since + min(early_seconds, pause_seconds(policy, step_seconds))

@@ -257,6 +257,11 @@ def _snapshot(state: JobState, incidents: Iterable[Incident]) -> PlannedAction:
     return PlannedAction("snapshot", target, [state.name])
 
 
+def _has_missed_snapshot(incident: Incident) -> bool:
+    """Return whether an incident's last snapshot did not come, as when its job was suspended."""
+    return (incident.details.results or {}).get("snapshot") in ("failed", "timed_out")
+
+
 def _restart(state: JobState, plan: RestartPlan) -> PlannedAction:
     target = RestartTarget(
         job=state.name,
@@ -278,8 +283,11 @@ def _predecessors(
     """Return the decision ids of the actions that one must wait for.
 
     One job's restart does not wait for another's, whose pods may never end. Nor does a restart
-    within its allocation wait for a quarantine: it needs no scheduler, which may be down.
+    within its allocation wait for a quarantine: it needs no scheduler, which may be down. A
+    page waits for nothing: a later one about the same incident could overtake it.
     """
+    if item.action == "page":
+        return ()
     passed = {"page", "restart"}
     if isinstance(target := item.target, RestartTarget) and target.placement:
         spares = cluster.jobs[target.job].job.spares
@@ -371,7 +379,7 @@ class Recovery:
         snapshots = [
             _snapshot(state, (incident, *self.earlier_causes(state, incidents)))
             for state in jobs
-            if not (only and self._has_order(state))
+            if not (only and self._has_order(state) and not _has_missed_snapshot(incident))
             and not self._is_saved(incident, state.name, restarts, now)
         ]
         plan = plan_actions(incident, self.cluster, jobs, restarts, snapshots, nodes)
@@ -795,7 +803,8 @@ class Recovery:
             (one.id for one in reversed(incidents.values()) if node in one.nodes), ""
         )
         for known in incidents.values():
-            if not_released(known, [node]) and node in (*known.nodes, *taken_out(known)):
+            vacated = (known.details.members or ()) if is_commanded(known) else ()
+            if not_released(known, [node]) and node in (*known.nodes, *taken_out(known), *vacated):
                 known.details.released = [*(known.details.released or ()), node]
         for record in self.planner.records.values():
             record.forget(node)

@@ -13,7 +13,7 @@ from detectors.core.node_service import NodeService
 from detectors.core.state import ClusterState, JobState
 from outrider.catalogue import FAULTS
 from outrider.config.policy import Policy
-from outrider.incidents import Incident, Replace, still_faulty
+from outrider.incidents import Incident, Replace, not_released, still_faulty
 from outrider.protocol.wire import Placement, ReplayPlan
 from outrider.recovery.failure_record import FailureRecord
 from outrider.recovery.placement import place
@@ -116,7 +116,9 @@ class RestartPlanner:
         replayed = {replay.node} if replay and replay.node else set()
         faulty = {node for cause in causes for node in still_faulty(cause)}
         vacated = {
-            node for cause in filter(is_commanded, causes) for node in cause.details.members or ()
+            node
+            for cause in filter(is_commanded, causes)
+            for node in not_released(cause, cause.details.members or ())
         }
         out = self._nodes.out_of_service(state.node_ranks)
         unusable = faulty | vacated | out | (unfit - state.node_ranks.keys())

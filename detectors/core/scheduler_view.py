@@ -13,9 +13,18 @@ from detectors.core.state import JobState
 
 #: `partial`: some of its pods run, and hold their GPUs while the others wait. `cancelled`: by a
 #: person, a time limit or a deletion. `gone`: the scheduler has forgotten it, or cannot start it
-#: again.
+#: again. `ending`: its processes are being ended, and the scheduler does not yet show why.
 SchedulerState = Literal[
-    "running", "pending", "partial", "held", "suspended", "cancelled", "completed", "failed", "gone"
+    "running",
+    "pending",
+    "partial",
+    "held",
+    "suspended",
+    "cancelled",
+    "completed",
+    "failed",
+    "gone",
+    "ending",
 ]
 
 

@@ -66,11 +66,13 @@ class WitnessViews(Rule):
 
         A view goes with them then, so that the first page can say that the job stands.
         """
-        names = {one.subject.job for one in decisions if isinstance(one, Vote)} - self._stops.keys()
+        known = {name for name, stop in self._stops.items() if stop.kind != "quiet"}
+        names = {vote.subject.job for vote in decisions if isinstance(vote, Vote)} - known
         return self._due < inf and any(
             not state.over
             and not self._exits.is_undecided(state)
-            and self._stop_of(state, now) is not None
+            and (stop := self._stop_of(state, now)) is not None
+            and stop.kind != "quiet"
             for name in names
             if (state := self.cluster.jobs.get(name or "")) is not None
         )

@@ -28,6 +28,14 @@ FOUND = {
     101: "the peers of a rank that died before it attached were blamed",
     102: "a drained job whose other pod was lost counted as finished",
     136: "an order during a suspension killed the ranks at the resume",
+    32: "ranks that saved after a cancel were reported as hung",
+    171: "a fault on the node of a cancelled job was paged as that job's outage",
+    272: "a page that waited for a snapshot was delivered after a newer one",
+    324: "a restart after a suspension had no snapshot",
+    422: "a cancelled job that Slurm was still ending was paged as down",
+    426: "an order that had waited for the scheduler restarted a job that trained again",
+    465: "an operator's restart kept a job off a node after that was released",
+    2135: "an attempt that hung before its first step was noticed only after half an hour",
 }
 
 

@@ -61,6 +61,43 @@ def fail_twice_on_n2(cluster):
     cluster.run(2)
 
 
+def test_a_start_that_takes_much_longer_than_earlier_ones_is_paged_but_not_restarted():
+    cluster = running()
+    cluster.kill(1)
+    cluster.run(2)
+    start_on(cluster, "n1", "n2", "n3", "n4", steps=False)
+    cluster.signal("phase", job="j1", value="init")
+    cluster.run(2)
+    cluster.stepping = True
+    cluster.run(10)
+    cluster.kill(2)
+    cluster.run(2)
+    start_on(cluster, "n1", "n2", "n3", "n4", steps=False)
+    cluster.signal("phase", job="j1", value="init")
+    cluster.run(170)
+    assert condition(cluster).state is Lifecycle.STARTING
+    cluster.run(60)
+    assert condition(cluster).state is Lifecycle.STALLED
+    assert "much longer than its earlier starts" in condition(cluster).why
+    assert len(restarts(cluster)) == 2
+    cluster.stepping = True
+    cluster.run(10)
+    assert condition(cluster) is None
+
+
+def test_a_late_fault_does_not_restart_an_attempt_that_has_left_the_node():
+    cluster = running()
+    cluster.attempt += 1
+    cluster.signal("phase", job="j1", value="init", data=cluster.start())
+    cluster.signal("xid", node="n2", gpu=0, value=79)
+    cluster.run(2)
+    data = cluster.start() | {"slots": [[node, 0] for node in ("n1", "n5", "n3", "n4")]}
+    cluster.signal("job", job="j1", value=cluster.attempt, data=data)
+    cluster.run(30)
+    assert "n2" in cluster.council.recovery.quarantined
+    assert restarts(cluster) == []
+
+
 def test_a_node_that_keeps_its_failure_is_left_and_named_but_not_drained():
     cluster = running()
     fail_twice_on_n2(cluster)

@@ -65,6 +65,9 @@ class Process(abc.ABC):
         """Handle SIGSTOP or SIGCONT."""
         self.is_frozen = is_frozen
 
+    def report_again(self) -> None:  # noqa: B027 - only ranks are reported again
+        """Repeat what a witness lacks that has started again, as its agent does."""
+
     @abc.abstractmethod
     def obey(self, order: Order) -> None:
         """Handle an order that the node's agent has received."""

@@ -93,7 +93,9 @@ class Training:
         key = AttemptKey(
             environment.launch, environment.start, environment.fence, environment.allocation
         )
-        return Rank(self, machine, key, environment.index)
+        rank = Rank(self, machine, key, environment.index)
+        rank.report_membership("processes")  # the agent finds it before it attaches
+        return rank
 
     def join(self, rank: "Rank") -> Attempt:
         """Return the process group of a rank that starts."""
@@ -245,6 +247,18 @@ class Rank(Process):
     def _announce(self) -> None:
         """Attach to the agent."""
         self._is_announced = True
+        self.report_again()
+        self.report("phase", "init", progress=0)
+        stop = self.machine.stop_order
+        if stop is not None and 0 < self.key.fence < stop.fence:
+            self.exit(STOPPED)
+
+    def report_again(self) -> None:
+        if self.is_alive and self._is_announced:
+            self.report_membership("agent")
+
+    def report_membership(self, source: str) -> None:
+        """Report that this node has a rank of the job."""
         data = {
             "attempt": self.key.attempt,
             "launch": self.key.launch,
@@ -256,12 +270,8 @@ class Rank(Process):
         job = self._training.name
         attempt = self.key.attempt
         self.machine.report(
-            Signal(t=0.0, kind="job", job=job, value=attempt, source="agent", data=data)
+            Signal(t=0.0, kind="job", job=job, value=attempt, source=source, data=data)
         )
-        self.report("phase", "init", progress=0)
-        stop = self.machine.stop_order
-        if stop is not None and 0 < self.key.fence < stop.fence:
-            self.exit(STOPPED)
 
     def hang(self) -> None:
         """Block its process group for good."""

@@ -203,8 +203,13 @@ class _Week:
 
     async def _fetch_orders(self, witness: str, machine: Machine) -> None:
         after = 0
+        is_connected = True
         while True:
             orders = await self._site.poll_orders(witness, machine.name, after)
+            if orders is None and is_connected:
+                for process in machine.processes:
+                    process.report_again()
+            is_connected = orders is not None
             if orders is None or not machine.has_power:
                 await asyncio.sleep(1.0)
                 continue

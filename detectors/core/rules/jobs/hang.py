@@ -206,7 +206,7 @@ class HangRule(Rule):
         if moved_t > state.moved_t:
             state.recalled_hang = False
             if state.name in self.suspected:
-                self._release(state, now, "its scheduler has suspended it")
+                self._release(state, now, "its scheduler has stopped it")
         state.moved_t = moved_t
         self._wake(state)
 
