@@ -420,6 +420,12 @@ class EngineRunner:
         user = description.data.get("user") if description is not None else None
         return user if isinstance(user, int) else None
 
+    def spares_of(self, job: str) -> tuple[str, ...]:
+        """Return the nodes that wait in a job's allocation, as its launchers have described it."""
+        description = self._job_signals.get(job)
+        spares = description.data.get("spares") if description is not None else None
+        return tuple(spares) if isinstance(spares, list | tuple) else ()
+
     def restore_job(self, job: Signal) -> None:
         """Take over a job from the ledger, unless this attempt or a later one is known."""
         known = self.jobs.get(job.job or "")

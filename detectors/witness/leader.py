@@ -496,7 +496,7 @@ class Leader:
         for signal in signals:
             turn.decisions += self._filter.observe(council, signal, now)
             turn.effects |= snapshot_effects(signal, self._actions.values())
-        for decision in self._waits.needless(self._actions.values(), now):
+        for decision in self._waits.needless(self._actions.values(), self._engine.spares_of, now):
             turn.effects.setdefault(decision, ResultDetail(note=_IN_MEMORY))
         if (views := self._new_scheduler_views(controls)) is not None:
             turn.decisions += self._filter.observe(council, views, now)

@@ -6,10 +6,11 @@ ends the wait when the signs stop. So a snapshot costs the ledger two writes how
 and a restart stays held back while no witness leads. Every witness notes the signs, because it may
 be the next leader.
 
-A restart that replaces no node needs no disk if all ranks say that their copies in memory suffice.
+A restart needs no disk if all ranks say that their copies in memory suffice, and it replaces no
+node, or one node by a spare of the job's allocation that can get the state from another node.
 """
 
-from collections.abc import Collection, Iterable
+from collections.abc import Callable, Collection, Iterable
 from typing import Final, NamedTuple
 
 import msgspec
@@ -17,6 +18,7 @@ import msgspec
 from detectors.core.table_shares import eviction_candidates
 from detectors.ledger.protocol import OutboxRow
 from outrider.config.policy import Policy
+from outrider.incidents import Replace
 from outrider.signals import NUMBER, Signal, needs_disk
 
 #: Snapshots whose last sign of progress is remembered.
@@ -40,12 +42,16 @@ class _Writing(NamedTuple):
         t, node: of the newest.
         in_memory_t: when the first arrived that its job can restart from memory; None: none has.
         needs_disk: a rank has not said so.
+        needs_own_node: a rank has not said that another node has its state too.
+        holders: up to two nodes whose ranks have a whole copy.
     """
 
     t: float
     node: str | None
     in_memory_t: float | None = None
     needs_disk: bool = False
+    needs_own_node: bool = False
+    holders: frozenset[str | None] = frozenset()
 
 
 class SnapshotWaits:
@@ -75,18 +81,30 @@ class SnapshotWaits:
         in_memory_t = known.in_memory_t
         if in_memory_t is None and signal.data.get("in_memory") is True:
             in_memory_t = signal.t
+        is_rank = signal.source != "agent"
+        is_holder = is_rank and len(known.holders) < 2
         self._writing[signal.job, fence] = _Writing(
-            max(t, known.t), signal.node, in_memory_t, known.needs_disk or needs_disk(signal)
+            max(t, known.t),
+            signal.node,
+            in_memory_t,
+            known.needs_disk or needs_disk(signal),
+            known.needs_own_node or (is_rank and signal.data.get("on_other_node") is not True),
+            known.holders | {signal.node} if is_holder else known.holders,
         )
         if len(self._writing) > SNAPSHOTS_MAX:
             places = eviction_candidates({key: one.node for key, one in self._writing.items()})
             for old in places[: 1 + SNAPSHOTS_MAX // 100]:  # several, because the search is slow
                 del self._writing[old]
 
-    def needless(self, rows: Collection[OutboxRow], now: float) -> list[str]:
+    def needless(
+        self, rows: Collection[OutboxRow], spares_of: Callable[[str], Collection[str]], now: float
+    ) -> list[str]:
         """Return the decision ids of snapshots for which no restart has to wait any longer.
 
         The other nodes have the usual deadline to say that a rank of theirs needs the disk.
+
+        Args:
+            spares_of: returns the spares in a job's own allocation.
         """
         found = []
         for row in rows:
@@ -96,7 +114,10 @@ class SnapshotWaits:
             known = self._writing.get((job, row.fence))
             if known is None or known.needs_disk or known.in_memory_t is None:
                 continue
-            if now - known.in_memory_t >= self._deadline_seconds and _restarts_in_place(job, rows):
+            if job is None or now - known.in_memory_t < self._deadline_seconds:
+                continue
+            moves = _ordered_moves(job, rows)
+            if moves is not None and _needs_no_disk(moves, known, spares_of(job)):
                 found.append(row.decision_id)
         return found
 
@@ -138,16 +159,29 @@ def apply_changes(rows: dict[str, OutboxRow], changes: WaitChanges) -> None:
         rows[decision] = msgspec.structs.replace(rows[decision], deadline_seconds=seconds)
 
 
-def _restarts_in_place(job: str | None, rows: Iterable[OutboxRow]) -> bool:
-    """Return whether a restart of the job is ordered, and none that replaces a node."""
+def _ordered_moves(job: str, rows: Iterable[OutboxRow]) -> dict[str, str | None] | None:
+    """Return the nodes that a job's restarts replace, with their spares; None: no restart."""
     restarts = (row for row in rows if row.action == "restart" and not row.dry_run)
     own = [data for row in restarts if (data := _body_decoder.decode(row.body).data).job == job]
-    return bool(own) and not any(data.replace for data in own)
+    return {move.from_: move.to for data in own for move in data.replace} if own else None
+
+
+def _needs_no_disk(moves: dict[str, str | None], known: _Writing, spares: Collection[str]) -> bool:
+    """Return whether the next attempt finds its state in memory after these moves.
+
+    Copies are placed to survive the loss of one node. A job that goes through its scheduler's queue
+    may lose all of them.
+    """
+    if not moves:
+        return True
+    if len(moves) > 1 or known.needs_own_node:
+        return False
+    return set(moves.values()) <= set(spares) and bool(known.holders - moves.keys())
 
 
 class _Data(msgspec.Struct):
     job: str | None = None
-    replace: tuple[msgspec.Raw, ...] = ()
+    replace: tuple[Replace, ...] = ()
 
 
 class _Body(msgspec.Struct):

@@ -47,10 +47,10 @@ async def site(
     await ledger.close()
 
 
-def report(site: Office, state: str = "writing", job: str = "j1", **data: Any) -> None:
+def report(site: Office, state: str = "writing", job: str = "j1", node=None, **data: Any) -> None:
     data = {"state": state, "fence": 1, **data}
     now = site.clock.monotonic()
-    site.leader.on_signal(Signal(t=now, kind="snapshot", job=job, value=12, data=data))
+    site.leader.on_signal(Signal(t=now, kind="snapshot", job=job, node=node, value=12, data=data))
 
 
 async def is_due(site: Office, row: str = "r") -> bool:
@@ -115,10 +115,26 @@ async def test_one_rank_without_a_copy_in_memory_is_waited_for(site: Office) -> 
     assert await seconds_until_due(site, 20, in_memory=True) == 25
 
 
-async def test_a_restart_that_replaces_a_node_waits_for_the_disk(site: Office) -> None:
-    moved = action("restart", "r2", fence=4, job="j1", replace=[{"slot": 0, "from": "n1"}])
+@pytest.mark.parametrize(
+    ("moves", "reported", "due"),
+    [
+        pytest.param({"n1": "n8"}, {}, 6, id="a spare of the allocation"),
+        pytest.param({"n1": "n5"}, {}, 25, id="a spare of the site"),
+        pytest.param({"n1": None}, {}, 25, id="the scheduler chooses"),
+        pytest.param({"n1": "n8", "n3": "n9"}, {}, 25, id="two nodes"),
+        pytest.param({"n1": "n8"}, {"on_other_node": None}, 25, id="no replica and no partner"),
+        pytest.param({"n1": "n8"}, {"node": "n1"}, 25, id="only the replaced node has a copy"),
+    ],
+)
+async def test_a_replacement_waits_for_the_disk_unless_another_node_has_its_state(
+    site: Office, monkeypatch, moves, reported, due
+) -> None:
+    monkeypatch.setattr(site.leader._engine, "spares_of", lambda job: ("n8", "n9"))
+    listed = [{"slot": 0, "from": node, "to": spare} for node, spare in moves.items()]
+    moved = action("restart", "r2", fence=4, job="j1", replace=listed)
     await site.turn(change(), replace(moved, after=("s",)))
-    assert await seconds_until_due(site, 20, in_memory=True) == 25
+    signal = {"in_memory": True, "on_other_node": True, "node": "n2"} | reported
+    assert await seconds_until_due(site, 20, **signal) == due
 
 
 @pytest.mark.parametrize("signal", [{"fence": 0}, {"fence": "1"}, {"job": "j2"}, {"observed_s": 0}])

@@ -197,25 +197,37 @@ class Snapshotter:
         for request in self._context.writer.progressing():
             if request.number > 0 and now >= self._report_at:
                 self._report_at = now + _REPORT_SECONDS
+                in_memory = agent_keeps_copies and self._restarts_from_memory()
                 self._notify(
                     "writing",
                     request.label.step,
                     cause=request.cause,
                     incident=request.incident or None,
                     fence=request.spec.fence,
-                    in_memory=(agent_keeps_copies and self._restarts_from_memory()) or None,
+                    in_memory=in_memory or None,
+                    on_other_node=(in_memory and self._is_on_other_node()) or None,
                 )
 
     def _restarts_from_memory(self) -> bool:
         """Return whether a restart on the same nodes finds all that a snapshot would have.
 
-        Every slot has to copy its steps. Only `outrider run` keeps the ranks on their nodes; where
-        it gives a slot to a spare after all, the partner's copies must be as new as the node's.
+        Either all slots hold the same state, so that one copy serves them all, or every slot has to
+        copy its steps. Only `outrider run` keeps the ranks on their nodes; where it gives a slot to
+        a spare, the partner's copies must be as new as the node's.
         """
         found = self._context.holders.found
         world = self._identity.world
         is_complete = world == 1 or (len(found.copied) == world and not found.send_every)
-        return is_complete and bool(self._identity.copies)
+        return (is_complete or self._is_replicated()) and bool(self._identity.copies)
+
+    def _is_replicated(self) -> bool:
+        """Return whether all slots hold the same state, on more than one node."""
+        found = self._context.holders.found
+        return self._identity.world > 1 and set(found.first) == {0} and not found.copied
+
+    def _is_on_other_node(self) -> bool:
+        """Return whether a spare could get this rank's state from a replica or a partner node."""
+        return self._is_replicated() or self._identity.slot in self._context.holders.found.keepers
 
     def result(self, number: int) -> bool | None:
         """Return whether the snapshot of this command succeeded; None: not finished."""
