@@ -44,6 +44,8 @@ class NodeSuspects:
         # Without launchers, a rank that dies before it attaches is not reported: the others fail
         # when they have waited for it. Then the one node that is new to the job counts.
         is_unseen = len(newcomers) == 1 and not state.job.launcher and node not in newcomers
+        if is_unseen:
+            is_unseen = state.rank_phase.keys().isdisjoint(state.node_ranks.get(min(newcomers), ()))
         record = self._planner.records.setdefault(state.name, FailureRecord())
         record.window_seconds = window_seconds
         failure = NodeFailure(
