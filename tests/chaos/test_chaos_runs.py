@@ -106,6 +106,7 @@ def start_each_leader_without_state(patch: Patch) -> None:
 
 def believe_old_votes(patch: Patch) -> None:
     patch.setattr(incident_store, "_has_left", lambda *_: False)
+    patch.setattr(JobController, "_may_have_left", lambda *_: False)
     # As when votes outlast their signals, which a restarted witness would judge again.
     patch.setattr(AcknowledgedStore, "kept_signals", lambda _: [])
 
