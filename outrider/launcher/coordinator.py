@@ -391,7 +391,10 @@ class Coordinator:
             self.layout = replace(self.layout, without=without)
         layout = self.layout
         if join.attempt and (join.attempt != layout.attempt or self.phase is not Phase.RUNNING):
-            stop = Stop(attempt=join.attempt, grace_seconds=0.0, reason="its attempt is over")
+            # After a takeover, launchers connect while the others' ranks save. Theirs may too.
+            is_stopping = self.phase is Phase.STOPPING and join.attempt == layout.attempt
+            seconds = self.plan.grace_seconds if is_stopping and self._stop_is_graceful else 0.0
+            stop = Stop(attempt=join.attempt, grace_seconds=seconds, reason="its attempt is over")
             self._out.append((join.node, stop))
         elif self.phase is Phase.RUNNING and join.node in self._first_ranks and not join.attempt:
             self._fail(f"the launcher of {join.node} was started again", 1, now)

@@ -36,6 +36,7 @@ FOUND = {
     426: "an order that had waited for the scheduler restarted a job that trained again",
     465: "an operator's restart kept a job off a node after that was released",
     605: "a node whose ranks had started was blamed for a rank that was killed on another",
+    743: "a launcher that connected to a new coordinator during a drain killed its ranks unsaved",
     2135: "an attempt that hung before its first step was noticed only after half an hour",
 }
 
