@@ -627,6 +627,7 @@ def run(config_path: str | None) -> int:
     import signal
 
     config = read_config(config_path)
+    config.get(LedgerSection).require_folder()
 
     async def main() -> None:
         task = asyncio.current_task()

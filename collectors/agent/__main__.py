@@ -2,7 +2,7 @@
 
 A separate process, because everything that the command line has loaded would stay in the memory
 of the agent and its workers. An empty CONFIG means the defaults. Expected errors are one line each
-on standard error, with exit status 2.
+on standard error, with exit status 2, or 75 if a later start may succeed.
 """
 
 import codecs
@@ -36,6 +36,8 @@ if __name__ == "__main__":
     try:
         run(sys.argv[1] or None, sys.argv[2])
     except OutriderError as error:
+        from outrider.system.service_start import exit_status
+
         for line in str(error).splitlines():
             print(f"outrider: {line}", file=sys.stderr)
-        sys.exit(2)
+        sys.exit(exit_status(error))

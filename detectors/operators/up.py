@@ -24,6 +24,7 @@ from detectors.witness.api.client import open_directly
 from detectors.witness.logs import set_up_logs
 from outrider.cli.shell import collect_rarely, visible_output
 from outrider.config.fleet import FleetSection
+from outrider.config.ledger import LedgerSection
 from outrider.config.security import (
     SecuritySection,
     credential_lines,
@@ -33,9 +34,10 @@ from outrider.config.security import (
 )
 from outrider.config.site import Config, read_config
 from outrider.config.witness import HEARTBEAT_PORT, HTTP_PORT, Member, WitnessSection
-from outrider.errors import InputError, OutriderError
+from outrider.errors import InputError, MissingExtraError, OutriderError
 from outrider.own_packages import module_command
 from outrider.system.linux import die_with_parent, free_ports
+from outrider.system.service_start import BAD_SETTINGS, TRY_AGAIN
 from outrider.topology.in_cluster import IN_POD
 
 #: How long a child may take to end after SIGTERM before it is killed, seconds.
@@ -53,8 +55,9 @@ POLL_SECONDS = 0.1
 ANSWER_SECONDS = 1.0
 #: How often it is said that witnesses do not answer yet, seconds.
 STARTING_SECONDS = 20.0
-#: Exit status for bad input: starting the child again would fail, too.
-BAD_INPUT = 2
+#: A child that ends so at its start is not started again. Whoever runs `up` is there to see that
+#: the agent's port is taken; a service manager would try again.
+CANNOT_START = (BAD_SETTINGS, TRY_AGAIN)
 #: Variable with the process number of `outrider up`, for its children.
 PARENT = "OUTRIDER_UP_PID"
 #: Name of the service that emulates a fleet.
@@ -118,6 +121,7 @@ def prepare(config: Config) -> list[str]:
             ) from None
     _enroll_host(config)
     _check_ports(section.members, file)
+    config.get(LedgerSection).require_folder()
     if section.shared_vantage_ok:
         return []
     return [
@@ -256,12 +260,12 @@ class ServiceChildren:
             self._children[name] = child
             status = await child.wait()
             # On a busy machine a child may need long to find that its input is bad.
-            needed = SLOW_START_SECONDS if status == BAD_INPUT else HEALTHY_SECONDS
+            needed = SLOW_START_SECONDS if status in CANNOT_START else HEALTHY_SECONDS
             if time.monotonic() - started_t >= needed:
                 has_worked = True
                 delay = RESTART_SECONDS[0]
-            if status == BAD_INPUT and not has_worked:
-                return status
+            if status in CANNOT_START and not has_worked:
+                return BAD_SETTINGS
             starts += 1
             if IN_POD in os.environ and not has_worked and starts >= POD_STARTS_MAX:
                 click.echo(f"outrider: {name} does not start ({status})", err=True)
@@ -321,7 +325,7 @@ def main(arguments: list[str]) -> int:
         for line in str(error).splitlines():
             print(f"outrider: {name}: {line}", file=sys.stderr)
         # Anything else may pass: a ledger that is away, a port that another process still has.
-        return BAD_INPUT if isinstance(error, InputError) else 1
+        return BAD_SETTINGS if isinstance(error, InputError | MissingExtraError) else 1
     except LedgerReplacedError as error:
         print(f"outrider: {name}: {error}", file=sys.stderr)
         return 1  # it is started again

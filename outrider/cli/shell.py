@@ -28,6 +28,8 @@ _HARMFUL: Final = re.compile(
 )
 #: Commands that control the terminal themselves, or pass on the output of a program.
 RAW: Final = frozenset({"run", "top"})
+#: Commands whose exit status tells a service manager whether to start them again.
+SERVICES: Final = frozenset({"witness", "deliver"})
 #: Commands that answer within a second, of which garbage collections would take a tenth.
 BRIEF: Final = frozenset({"inspect", "explain"})
 
@@ -194,7 +196,25 @@ def _import_problem(error: ImportError) -> str:
     return f"cannot be loaded: {error}" + (f" ({top} is {found})" if found else "")
 
 
-class MainGroup(click.Group):
+class SuggestingGroup(click.Group):
+    """A group that loads its commands on demand, and suggests one for a mistyped name."""
+
+    def resolve_command(
+        self, ctx: click.Context, args: list[str]
+    ) -> tuple[str | None, click.Command | None, list[str]]:
+        """Return the name of a command, the command, and its arguments."""
+        name = args[0]
+        is_name = not name.startswith("-") and not ctx.resilient_parsing
+        if is_name and self.get_command(ctx, name) is None:
+            from difflib import get_close_matches
+
+            close = get_close_matches(name.lower(), self.list_commands(ctx), 1)
+            hint = f" Did you mean {close[0]!r}?" if close else ""
+            raise click.UsageError(f"No such command {name!r}.{hint}", ctx)
+        return super().resolve_command(ctx, args)
+
+
+class MainGroup(SuggestingGroup):
     """The group of all commands: its own, and those registered as entry points."""
 
     def list_commands(self, ctx: click.Context) -> list[str]:
@@ -210,7 +230,8 @@ class MainGroup(click.Group):
         formatter.write(
             "Usage: outrider [--version] COMMAND [OPTIONS]   (COMMAND --help: options)\n"
         )
-        formatter.write(f"{self.help}\n\n")
+        formatter.write(f"{self.help}\n")
+        formatter.write("Try it: outrider up --demo   Manual: docs/index.md in the repository\n")
         rows = [
             (group if index == 0 else "", names, text)
             for group, commands in self._groups(ctx).items()
@@ -236,7 +257,7 @@ class MainGroup(click.Group):
         return command.get_short_help_str() if command is not None else ""
 
 
-class GeneratorGroup(click.Group):
+class GeneratorGroup(SuggestingGroup):
     """The group `outrider generate`: commands that write files for other programs."""
 
     def list_commands(self, ctx: click.Context) -> list[str]:
@@ -311,6 +332,10 @@ def _run(arguments: list[str] | None) -> NoReturn:
         for line in str(error).splitlines():
             click.echo(f"outrider: {line}", err=True)
         status = 2
+        if not SERVICES.isdisjoint((sys.argv[1:] if arguments is None else arguments)[:1]):
+            from outrider.system.service_start import exit_status
+
+            status = exit_status(error)
     except BrokenPipeError:
         sys.stderr.close()
         status = 141

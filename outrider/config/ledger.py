@@ -1,5 +1,6 @@
 """Section `[ledger]`: the store of votes, incidents, orders and the outbox."""
 
+from pathlib import Path
 from typing import Literal
 
 from msgspec import Struct
@@ -72,3 +73,10 @@ class LedgerSection(Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tru
             raise ValueError(
                 "prefix must be a name: without one, all keys in etcd would belong to this ledger"
             )
+
+    def require_folder(self) -> None:
+        """Raise InputError if the folder of a SQLite ledger may not be written."""
+        from outrider.system.service_start import require_writable
+
+        if self.backend == "sqlite":
+            require_writable(Path(self.path).parent, "ledger.path")

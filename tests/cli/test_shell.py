@@ -92,3 +92,21 @@ def test_a_module_that_is_missing_inside_a_package_blames_no_installation(
     monkeypatch.setattr(shell, "_find_own_command", lambda _: f"{module}:command")
     with pytest.raises(OutriderError, match=f"cannot be loaded: No module named '{module}'"):
         shell.load_command("broken")
+
+
+def test_help_names_the_demo_and_the_manual() -> None:
+    assert "outrider up --demo" in help_text()
+    assert "docs/index.md" in help_text()
+
+
+@pytest.mark.parametrize(
+    ("arguments", "meant"),
+    [(["stauts"], "status"), (["outbx", "gone"], "outbox"), (["generate", "rule"], "rules")],
+)
+def test_a_mistyped_command_gets_a_suggestion(
+    capsys: pytest.CaptureFixture[str], arguments: list[str], meant: str
+) -> None:
+    with pytest.raises(SystemExit) as ended:
+        main(arguments)
+    assert ended.value.code == 2
+    assert capsys.readouterr().err.endswith(f". Did you mean '{meant}'?\n")

@@ -18,7 +18,7 @@ from outrider.errors import InputError, OutriderError
     [
         (LedgerError("the disk is full"), 1),
         (OutriderError("cannot listen on 127.0.0.1:1: in use"), 1),
-        (InputError("is not a number", key="witness.tick_seconds"), up.BAD_INPUT),
+        (InputError("is not a number", key="witness.tick_seconds"), up.BAD_SETTINGS),
     ],
 )
 def test_only_bad_configuration_keeps_a_service_from_being_started_again(
@@ -37,7 +37,7 @@ def test_a_pod_ends_if_a_service_never_starts(
     in_pod: bool, status: int, starts: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     count = tmp_path / "starts"
-    fails = f"echo >> {count}; [ $(wc -l < {count}) -lt 6 ] && exit 1; exit {up.BAD_INPUT}"
+    fails = f"echo >> {count}; [ $(wc -l < {count}) -lt 6 ] && exit 1; exit {up.BAD_SETTINGS}"
     monkeypatch.setattr(up, "module_command", lambda _: ["sh", "-c", fails])
     monkeypatch.setattr(up, "RESTART_SECONDS", (0.0, 0.0))
     if in_pod:
