@@ -93,9 +93,7 @@ def up(config: Path | None, demo: bool, mode: str, private: bool) -> int:
 
 @click.command()
 @config_option
-@click.option(
-    "--node", help="This node's name in [fleet]; without it only the configuration is checked."
-)
+@click.option("--node", help="This node's name in [fleet]. Default: the host name, if it is there.")
 @click.option("--json", "as_json", is_flag=True, help="One JSON object a line.")
 @click.option("--burn-in", is_flag=True, help="Also put load on the node and watch it for faults.")
 @click.option(
@@ -114,7 +112,11 @@ def up(config: Path | None, demo: bool, mode: str, private: bool) -> int:
 def doctor(
     config: Path | None, node: str | None, as_json: bool, burn_in: bool, load: str, seconds: float
 ) -> int:
-    """Check this node and its configuration before it joins a job. Exit 1 if a check fails."""
+    """Check this machine and its configuration, and print the fix for each failure.
+
+    Run it on each GPU node, and on each witness's machine as the services' user. It works before
+    and after the services have started. Exit 1 if a check fails.
+    """
     from dataclasses import asdict
 
     from detectors.operators.doctor import run_burn_in, run_checks
@@ -131,6 +133,8 @@ def doctor(
         else:
             state = click.style(f"{result.state:<7}", fg=colours[result.state])
             click.echo(f"{state} {result.check:<14} {result.text}")
+            if result.fix:
+                click.echo(f"{'':22} fix: {result.fix}")
     return int(failed)
 
 

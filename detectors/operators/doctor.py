@@ -1,12 +1,16 @@
-"""Checks of `outrider doctor`: whether this node, with this configuration, can join a job.
+"""Checks of `outrider doctor`: whether Outrider's services can work on this machine.
 
 A check changes nothing, except for a file of its own that it deletes again. It yields results with
-the state `ok`, `warn`, `fail` or `unknown`; what is unknown is never shown as healthy.
+the state `ok`, `warn`, `fail` or `unknown`; what is unknown is never shown as healthy, and every
+failure comes with its fix.
 """
 
 import asyncio
 import contextlib
+import difflib
+import errno
 import http.client
+import itertools
 import os
 import secrets
 import shlex
@@ -21,6 +25,7 @@ import urllib.request
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from datetime import UTC, datetime
+from functools import cached_property
 from pathlib import Path
 from typing import Any, Final, Literal
 
@@ -32,6 +37,7 @@ from outrider.cli.plurals import counted
 from outrider.config.agent import AgentSection
 from outrider.config.alerts import AlertsConfig
 from outrider.config.fleet import FleetSection
+from outrider.config.ledger import LedgerSection
 from outrider.config.security import SecuritySection
 from outrider.config.site import Config, SiteSection, site_timeouts
 from outrider.config.snapshots import SnapshotsSection
@@ -42,18 +48,28 @@ from outrider.coverage import (
     CollectorStatus,
     Coverage,
     collector_gaps,
+    host_list,
 )
 from outrider.errors import InputError, OutriderError
 from outrider.fleet import Node
 from outrider.own_packages import module_command
+from outrider.protocol.credentials import AgentCredential
 from outrider.protocol.wire import (
+    HEARTBEAT_VERSION,
     NODE_HEADER,
     NONCE_BYTES,
+    TRIAL_ACCEPTED,
+    TRIAL_PREFIX,
     UNREADABLE,
+    Heartbeat,
+    pack_heartbeat,
     probe_answer,
     probe_question,
+    trial_id,
 )
+from outrider.shell_commands import outrider_command
 from outrider.system.safe_paths import check_folder
+from outrider.system.service_start import bind_error, write_error
 from outrider.system.site_commands import scontrol
 from outrider.system.tls import Validity, accepts_host, server_context, validity_of
 
@@ -69,29 +85,40 @@ RECEIVE_BYTES_A_NODE: Final = 1024
 HANDSHAKE_SECONDS: Final = 3.0
 #: Free space that a snapshot folder needs: less is too little for any real model.
 FREE_BYTES_MIN: Final = 1 << 30
-#: How long the collectors may take for one reading, seconds; their own limit is 12.
-COLLECTORS_SECONDS: Final = 60.0
+#: How long a check in a process of its own may take, seconds; the collectors' own limit is 12.
+CHILD_SECONDS: Final = 60.0
 #: Types of file systems that are in memory.
 MEMORY_FILE_SYSTEMS: Final = frozenset({"tmpfs", "ramfs", "hugetlbfs"})
+
+#: How long a trial heartbeat, and the answer of an agent that is starting, are waited for, seconds.
+ARRIVAL_SECONDS: Final = 3.0
+AGENT_START_SECONDS: Final = 15.0
+REPAIR: Final = "repair the node before it gets work (docs/how-to/repair.md)"
+RENEW: Final = "install a valid certificate and its key (docs/how-to/tls.md)"
+OWN_FOLDER: Final = "make it writable for this user, or choose another folder in"
 
 CheckState = Literal["ok", "warn", "fail", "unknown"]
 
 
 @dataclass(frozen=True, slots=True)
 class CheckResult:
-    """Result of one check."""
+    """Result of one check. `fix`: what to do about a failure."""
 
     check: str
     state: CheckState
     text: str
+    fix: str = ""
+
+    def __post_init__(self) -> None:
+        assert self.fix or self.state != "fail", f"the failure of {self.check} has no fix"
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class CheckedNode:
     """What is checked: the configuration, and this node's entry in it.
 
     Attributes:
-        name: as given on the command line; None: only the configuration is checked.
+        name: of the node that this machine is said to be; None: it is no node.
         node: None if the configuration has no such node.
     """
 
@@ -99,20 +126,46 @@ class CheckedNode:
     node: Node | None
     name: str | None
 
+    @cached_property
+    def local_witnesses(self) -> list[Member]:
+        """The witnesses that have an address of this machine."""
+        members = self.config.get(WitnessSection).members
+        return [member for member in members if _address_error(member.address) is None]
+
+    @cached_property
+    def is_before_first_start(self) -> bool:
+        """Whether this is a machine of witnesses of which none has run, or runs."""
+        state = Path(self.config.get(WitnessSection).state_dir)
+        return bool(self.local_witnesses) and all(
+            _is_absent(state / member.name) and not _is_listening(member)
+            for member in self.local_witnesses
+        )
+
 
 def run_checks(config: Config, name: str | None) -> Iterator[CheckResult]:
-    """Run every check; the first failure often explains the later ones."""
-    node = next((node for node in config.get(FleetSection).nodes if node.node == name), None)
-    checked = CheckedNode(config, node, name)
+    """Run every check; the first failure often explains the later ones.
+
+    Args:
+        name: of this node; None: the host name, if the fleet has it.
+    """
+    nodes = {node.node: node for node in config.get(FleetSection).nodes}
+    if name is None and socket.gethostname() in nodes:
+        name = socket.gethostname()
+    checked = CheckedNode(config, nodes.get(name or ""), name)
+    if name is not None and checked.node is None:
+        yield from check_node(checked)  # the other checks would blame credentials and witnesses
+        return
     for check in (
         check_mode,
         check_targets,
         check_pages,
+        check_senders,
         check_timeouts,
         check_node,
         check_secrets,
         check_identity,
         check_witnesses,
+        check_state_folders,
         check_connections,
         check_certificates,
         check_memory_folder,
@@ -151,7 +204,7 @@ def run_burn_in(
     gpus = sum(node.gpus for node in config.get(FleetSection).nodes if node.node == name)
     burn_in = BurnIn(Path(str(config.path)), name, gpus)
     failures = asyncio.run(burn_in.run([program, *arguments], seconds, progress))
-    yield from (CheckResult("burn-in", "fail", text) for text in failures)
+    yield from (CheckResult("burn-in", "fail", text, REPAIR) for text in failures)
     if not failures:
         yield CheckResult("burn-in", "ok", f"no fault under `{load}`")
 
@@ -217,6 +270,30 @@ def check_pages(checked: CheckedNode) -> Iterator[CheckResult]:
         yield CheckResult("pages", "warn", text)
 
 
+def check_senders(checked: CheckedNode) -> Iterator[CheckResult]:
+    """Check that a deliverer here has the packages and secrets of all its targets."""
+    path = checked.config.path
+    if path is None or not checked.local_witnesses:
+        return
+    command = [*module_command("alerts.check_targets"), str(path)]
+    try:
+        done = subprocess.run(
+            command, capture_output=True, text=True, check=False, timeout=CHILD_SECONDS
+        )
+    except subprocess.TimeoutExpired:
+        yield CheckResult("deliverer", "unknown", f"no result within {CHILD_SECONDS:g} s")
+        return
+    reason = done.stderr.strip().rpartition("\n")[2]
+    test = outrider_command("test", config=path)
+    if reason.startswith("ModuleNotFoundError"):
+        yield CheckResult("deliverer", "unknown", f"it is not installed here: {reason}")
+    elif done.returncode:
+        fix = f"correct that target of [alerts], then send a test message: {test}"
+        yield CheckResult("deliverer", "fail", f"it would not start: {reason}", fix)
+    elif names := done.stdout.strip():
+        yield CheckResult("deliverer", "ok", f"it is set up for {names}; to try them: {test}")
+
+
 def check_timeouts(checked: CheckedNode) -> Iterator[CheckResult]:
     """Check the order of the time-outs of the site, of Slurm, and of NCCL in this environment."""
     site = site_timeouts(checked.config)
@@ -240,23 +317,30 @@ def check_timeouts(checked: CheckedNode) -> Iterator[CheckResult]:
 def check_node(checked: CheckedNode) -> Iterator[CheckResult]:
     """Check that the node is configured, with an address of this machine."""
     name = checked.name
-    if name is None:
-        text = "no --node given: only the configuration is checked"
+    credential = checked.config.get(SecuritySection).node_credential_file
+    is_enrolled = credential and not _is_absent(Path(credential)) and not checked.local_witnesses
+    if name is None and not is_enrolled:
+        text = (
+            f"{socket.gethostname()} is not in [fleet] and no --node is given: no agent is checked"
+        )
         yield CheckResult("node", "unknown", text)
         return
     if checked.node is None:
-        nodes = checked.config.get(FleetSection).nodes
-        known = ", ".join(node.node for node in nodes[:5]) or "none"
-        text = f"{name} is not in [fleet] (known: {known} ..): its heartbeats are ignored"
-        yield CheckResult("node", "fail", text)
+        name = name or socket.gethostname()
+        names = [node.node for node in checked.config.get(FleetSection).nodes]
+        text = f"{name} is not in [fleet], which has {host_list(names) or 'no nodes'}"
+        close = difflib.get_close_matches(name, names, 1)
+        fix = "give the agent and doctor this machine's name in [fleet] with --node"
+        fix += f" (did you mean {close[0]}?)" if close else ""
+        yield CheckResult("node", "fail", text, f"{fix}, or add it to [[fleet.nodes]]")
         return
     address = checked.node.address
     if not address:
         text = f"{name} has no address in [fleet]: it cannot be probed"
-        yield CheckResult("node", "fail", text)
-    elif (reason := _bind_error(address)) is not None:
+        yield CheckResult("node", "fail", text, f"add `address` to the [[fleet.nodes]] of {name}")
+    elif (reason := _address_error(address)) is not None:
         text = f"{name}: {address} is not an address of this machine ({reason})"
-        yield CheckResult("node", "fail", text)
+        yield CheckResult("node", "fail", text, f"run this on {name}, or correct its `address`")
     else:
         yield CheckResult("node", "ok", f"{name} at {address}")
 
@@ -265,14 +349,16 @@ def check_secrets(checked: CheckedNode) -> Iterator[CheckResult]:
     """Check the secrets of a node, and those of witnesses and operators that are here."""
     security = checked.config.get(SecuritySection)
     files: list[tuple[str, Callable[[], object]]] = []
+    copy = "copy it from a witness's machine; its owner must be this user, and its mode 600"
+    enroll = _enroll_fix(checked)
     if security.node_credential_file:
         if checked.name is not None:
             node = checked.name
             files.append(("node's credential", lambda: security.agent_credential(node)))
     elif security.node_key_file and not (security.agent_token_file or security.heartbeat_key_file):
         if checked.name is not None:
-            text = f"{checked.name} needs [security] node_credential_file: see `outrider enroll`"
-            yield CheckResult("secrets", "fail", text)
+            text = f"{checked.name} needs [security] node_credential_file"
+            yield CheckResult("secrets", "fail", text, f"set it, then {enroll}")
     else:
         files += [
             ("heartbeat key", security.heartbeat_keys),
@@ -283,15 +369,30 @@ def check_secrets(checked: CheckedNode) -> Iterator[CheckResult]:
         ("operators' token", security.operator_token_file, security.operator_tokens),
         ("viewers' token", security.viewer_token_file, security.viewer_tokens),
     ):
-        if path and Path(path).exists():
+        if path and os.path.exists(path):
             files.append((what, read_all))
     for what, read in files:
         try:
             read()
         except InputError as error:
-            yield CheckResult("secrets", "fail", f"{what}: {error}")
+            yield CheckResult(
+                "secrets",
+                "fail",
+                f"{what}: {error}",
+                enroll if what == "node's credential" else copy,
+            )
         else:
             yield CheckResult("secrets", "ok", f"{what} exists and only its owner can read it")
+
+
+def _enroll_fix(checked: CheckedNode) -> str:
+    security = checked.config.get(SecuritySection)
+    if checked.name is None or not (security.node_credential_file or security.node_key_file):
+        return "copy the secrets of [security] from a witness's machine"
+    return (
+        f"run `{outrider_command('enroll', checked.name)}` on a witness's machine, and save its"
+        f" output here as {security.node_credential_file or 'that file'} with mode 600"
+    )
 
 
 def check_identity(checked: CheckedNode) -> Iterator[CheckResult]:
@@ -312,7 +413,9 @@ def check_witnesses(checked: CheckedNode) -> Iterator[CheckResult]:
     section = checked.config.get(WitnessSection)
     count = len(section.members)
     if count == 0:
-        yield CheckResult("witnesses", "fail", "[witness] names none")
+        yield CheckResult(
+            "witnesses", "fail", "[witness] names none", "add three [[witness.members]]"
+        )
         return
     if count < 3 or count % 2 == 0:
         text = f"{count} witnesses: use three to survive one failure, or five to survive two"
@@ -330,50 +433,154 @@ NO_NODE = "doctor"
 
 
 def check_connections(checked: CheckedNode) -> Iterator[CheckResult]:
-    """Check that a majority of witnesses answers this node."""
+    """Check that a majority of witnesses answers this node, and receives its heartbeats."""
     members = checked.config.get(WitnessSection).members
+    if checked.is_before_first_start:
+        for member in checked.local_witnesses:
+            yield _check_witness_ports(member)
+        return
+    credential = None
     try:
         security = checked.config.get(SecuritySection)
         name = checked.name
-        token = security.agent_credential(name).token if name else security.service_token()
+        credential = security.agent_credential(name) if name else None
+        token = credential.token if credential else security.service_token()
     except InputError:
         token = ""
     reached = 0
     for member in members:
         result = request_orders(member, token, checked.name or NO_NODE)
-        reached += result.state in ("ok", "warn")
         yield result
+        if result.state != "fail" and checked.node is not None and credential is not None:
+            result = try_heartbeat(member, credential, checked.node)
+            yield result
+        reached += result.state != "fail"
     if members and reached <= len(members) // 2:
-        text = (
-            f"only {reached} of {len(members)} witnesses answer: this node's faults get no quorum"
-        )
-        yield CheckResult("quorum", "fail", text)
+        text = f"only {reached} of {len(members)} witnesses are reached: faults get no quorum"
+        yield CheckResult("quorum", "fail", text, "correct the failures above")
+
+
+def _check_witness_ports(member: Member) -> CheckResult:
+    """Check that a witness of this machine that has never run could listen."""
+    check = f"witness {member.name}"
+    for key, port, kind in (
+        ("http_port", member.http_port, socket.SOCK_STREAM),
+        ("heartbeat_port", member.heartbeat_port, socket.SOCK_DGRAM),
+    ):
+        if (error := bind_error(member.bind_address, port, kind)) is not None:
+            return _port_failure(check, member.bind_address, port, error, f"its {key}")
+    ports = f"{member.http_port}/tcp and {member.heartbeat_port}/udp"
+    return CheckResult(check, "ok", f"has not been started yet; its ports {ports} are free")
+
+
+def _port_failure(check: str, address: str, port: int, error: OSError, key: str) -> CheckResult:
+    fix = f"stop the program that `ss -lntup 'sport = :{port}'` shows, or change {key}"
+    if error.errno != errno.EADDRINUSE:
+        fix = f"change the address, or {key}"
+    return CheckResult(check, "fail", f"cannot listen at {address}:{port}: {error.strerror}", fix)
+
+
+def _is_listening(member: Member) -> bool:
+    """Return whether a witness answers at a member's address, and not another program."""
+    request = urllib.request.Request(f"{member.url}/healthz")  # noqa: S310 - the scheme is ours
+    try:
+        open_directly(request, HANDSHAKE_SECONDS, member.trust()).close()
+    except urllib.error.HTTPError as error:
+        error.close()
+        return False
+    except (OSError, http.client.HTTPException, InputError):
+        return False
+    return True
+
+
+def _as_agent(member: Member, path: str, token: str, node: str) -> bytes:
+    """Return a witness's answer to a request with an agent's token."""
+    request = urllib.request.Request(  # noqa: S310 - the scheme is ours
+        member.url + path, headers={"Authorization": f"Bearer {token}", NODE_HEADER: node}
+    )
+    with open_directly(request, 3.0, member.trust(as_node=node != NO_NODE)) as response:
+        body: bytes = response.read()
+    return body
+
+
+class _Trial(msgspec.Struct):
+    """The answer of `/v1/heartbeat-trial`."""
+
+    outcome: str | None
+
+
+def try_heartbeat(member: Member, credential: AgentCredential, node: Node) -> CheckResult:
+    """Send a signed heartbeat from the node's address, and ask the witness whether it arrived."""
+    check = f"heartbeat {member.name}"
+    place = f"{member.address}:{member.heartbeat_port}/udp"
+    beat = Heartbeat(
+        HEARTBEAT_VERSION, node.node, secrets.token_hex(8), 0, 0, 0.0, 0.0, credential.generation
+    )
+    datagram = TRIAL_PREFIX + pack_heartbeat(beat, credential.keys)
+    path = f"/v1/heartbeat-trial?id={trial_id(datagram)}"
+
+    def ask() -> str | None:
+        body = _as_agent(member, path, credential.token, node.node)
+        return msgspec.json.decode(body, type=_Trial).outcome
+
+    source = node.address if node.address and not _address_error(node.address) else ""
+    reason = "none arrived"
+    try:
+        outcome = ask()  # first, because an older witness would count the datagram as forged
+        deadline = time.monotonic() + ARRIVAL_SECONDS
+        with socket.socket(_family(source or member.address), socket.SOCK_DGRAM) as sender:
+            sender.bind((source, 0))
+            for number in itertools.count():
+                try:
+                    sender.sendto(datagram, (member.address, member.heartbeat_port))
+                except OSError as error:  # such as this machine's own firewall
+                    reason = f"cannot be sent: {error.strerror}"
+                    break
+                time.sleep(0.05 * (number + 1))
+                outcome = ask()
+                if outcome is not None or (number >= 2 and time.monotonic() >= deadline):
+                    break
+    except urllib.error.HTTPError as error:
+        error.close()
+        return CheckResult(check, "unknown", f"this witness confirms none: HTTP {error.code}")
+    except (OSError, http.client.HTTPException, *UNREADABLE) as error:
+        return CheckResult(check, "unknown", f"the witness could not be asked: {error}")
+    if outcome == TRIAL_ACCEPTED:
+        return CheckResult(check, "ok", f"a trial heartbeat arrived at {place}")
+    if outcome is not None:
+        fix = "copy the heartbeat key from a witness's machine, or enroll this node again"
+        return CheckResult(check, "fail", f"{place} refuses heartbeats: wrong {outcome}", fix)
+    fix = f"let UDP from this node through to {place}, and use the witness's configuration file"
+    return CheckResult(check, "fail", f"trial heartbeats to {place}: {reason}", fix)
 
 
 def request_orders(member: Member, token: str, node: str) -> CheckResult:
     """Ask one witness for orders, as an agent does."""
     check = f"witness {member.name}"
-    request = urllib.request.Request(  # noqa: S310 - the scheme is ours
-        f"{member.url}/v1/orders?node={node}&after=0&wait=0",
-        headers={"Authorization": f"Bearer {token}", NODE_HEADER: node},
-    )
     began = time.monotonic()
     try:
-        with open_directly(request, 3.0, member.trust(as_node=node != NO_NODE)):
-            seconds = time.monotonic() - began
+        _as_agent(member, f"/v1/orders?node={node}&after=0&wait=0", token, node)
+        seconds = time.monotonic() - began
     except urllib.error.HTTPError as error:
         with error:
             why = {
                 401: "does not accept this node's credential or the agents' token",
                 403: "does not accept this token for agents",
             }.get(error.code, f"HTTP {error.code}, {refusal_reason(error)}")
-        return CheckResult(check, "fail", f"{member.url} answers, but {why}")
+        fix = "use the witness's configuration file, and see its log"
+        if error.code in (401, 403):
+            fix = "enroll this node again, or copy the secrets of [security] from a witness"
+        return CheckResult(check, "fail", f"{member.url} answers, but {why}", fix)
     except InputError as error:
-        return CheckResult(check, "fail", str(error))
+        return CheckResult(check, "fail", str(error), RENEW)
     except (OSError, http.client.HTTPException) as error:
         reason = getattr(error, "reason", None) or error or type(error).__name__
         text = f"{member.url} cannot be reached, or is another program: {reason}"
-        return CheckResult(check, "fail", text)
+        fix = (
+            f"start it on {member.address} (`systemctl start outrider-witness@{member.name}`, or"
+            f" `outrider up`), and let TCP through to its port {member.http_port}"
+        )
+        return CheckResult(check, "fail", text, fix)
     state: CheckState = "ok" if seconds <= WITNESS_SECONDS_MAX else "warn"
     return CheckResult(check, state, f"{member.url} answers in {seconds * 1000:.0f} ms")
 
@@ -386,7 +593,8 @@ def check_certificates(checked: CheckedNode) -> Iterator[CheckResult]:
     """
     for member in checked.config.get(WitnessSection).members:
         if member.tls_cert:
-            yield from _presented(member)
+            if not checked.is_before_first_start:
+                yield from _presented(member)
             name = f"files of {member.name}"
             yield from _certificate_file(name, member.tls_cert, member.tls_key, member)
     agent = checked.config.get(AgentSection)
@@ -413,10 +621,10 @@ def _presented(member: Member) -> Iterator[CheckResult]:
         ):
             validity = validity_of(wrapped.getpeercert())
     except InputError as error:
-        yield CheckResult(check, "fail", str(error))
+        yield CheckResult(check, "fail", str(error), RENEW)
         return
     except ssl.SSLCertVerificationError as error:
-        yield CheckResult(check, "fail", f"{member.url}: {error.verify_message}")
+        yield CheckResult(check, "fail", f"{member.url}: {error.verify_message}", RENEW)
         return
     except OSError as error:
         yield CheckResult(check, "unknown", f"{member.url} presents none: {error}")
@@ -440,10 +648,10 @@ def _certificate_file(
                 f"{cert} does not name {member.address}, the address of {member.name}"
                 " (subjectAltName): clients refuse it"
             )
-            yield CheckResult(check, "fail", text)
+            yield CheckResult(check, "fail", text, RENEW)
             return
     except InputError as error:
-        yield CheckResult(check, "fail", str(error))
+        yield CheckResult(check, "fail", str(error), RENEW)
         return
     yield _validity(check, cert, validity)
 
@@ -455,9 +663,9 @@ def _validity(check: str, what: str, validity: Validity) -> CheckResult:
     )
     if now < validity.not_before:
         text = f"{what}: is not valid before {begins}; is this machine's clock right?"
-        return CheckResult(check, "fail", text)
+        return CheckResult(check, "fail", text, f"set the clock, or {RENEW}")
     if now >= validity.not_after:
-        return CheckResult(check, "fail", f"{what}: expired at {ends}")
+        return CheckResult(check, "fail", f"{what}: expired at {ends}", RENEW)
     days = validity.remaining_seconds(now) / 86400
     left = f"{days:.0f} days" if days >= 2 else f"{24 * days:.0f} hours"
     text = f"{what}: expires {ends}, in {left}"
@@ -469,15 +677,53 @@ def _validity(check: str, what: str, validity: Validity) -> CheckResult:
 # --- folders ---
 
 
+def check_state_folders(checked: CheckedNode) -> Iterator[CheckResult]:
+    """Check that witnesses on this machine can write their state and their ledger."""
+    state = Path(checked.config.get(WitnessSection).state_dir)
+    ledger = checked.config.get(LedgerSection)
+    folders = [("witness.state_dir", state / member.name) for member in checked.local_witnesses]
+    if folders and ledger.backend == "sqlite":
+        folders.append(("ledger.path", Path(ledger.path).parent))
+    failures = {key: found for key, path in folders if (found := _write_failure(key, path))}
+    yield from failures.values()
+    if folders and not failures:
+        yield CheckResult("state", "ok", f"witnesses can write their ledger and {state}")
+
+
+def _write_failure(key: str, folder: Path) -> CheckResult | None:
+    if (error := write_error(folder)) is None:
+        return None
+    text = f"{folder} cannot be written: {error.strerror}"
+    return CheckResult(key.rpartition(".")[2], "fail", text, f"{OWN_FOLDER} {key}")
+
+
+def _is_absent(path: Path) -> bool:
+    """Return whether a path is known not to exist. One that may not be looked at may exist."""
+    try:
+        return not path.exists()
+    except OSError:
+        return False
+
+
 def check_memory_folder(checked: CheckedNode) -> Iterator[CheckResult]:
     """Check that the agent's folder is in memory, writable, and safe from other users."""
     section = checked.config.get(AgentSection)
+    if checked.name is None and checked.local_witnesses:
+        return  # no agent runs on this machine
     # Without a node: a name that does not exist, so that everything above its folder is checked.
     for path, _, key in section.folders(checked.name or ".none").values():
         try:
             check_folder(path, key)
         except InputError as error:
-            yield CheckResult(key.rpartition(".")[2], "fail", str(error))
+            yield CheckResult(
+                key.rpartition(".")[2],
+                "fail",
+                str(error),
+                f"remove it, or choose another folder in {key}",
+            )
+            return
+        if checked.name is not None and (failure := _write_failure(key, path)):
+            yield failure
             return
     slots, _, key = section.folders(".none")["slots"]
     folder = slots.parents[1]
@@ -490,8 +736,7 @@ def check_memory_folder(checked: CheckedNode) -> Iterator[CheckResult]:
         )
         yield CheckResult(check, "warn", text)
     free = os.statvfs(existing)
-    state: CheckState = "ok" if os.access(existing, os.W_OK) else "fail"
-    yield CheckResult(check, state, f"{folder}: {_size(free.f_bavail * free.f_frsize)} free")
+    yield CheckResult(check, "ok", f"{folder}: {_size(free.f_bavail * free.f_frsize)} free")
 
 
 def check_snapshot_folder(checked: CheckedNode) -> Iterator[CheckResult]:
@@ -503,7 +748,7 @@ def check_snapshot_folder(checked: CheckedNode) -> Iterator[CheckResult]:
         return
     folder = Path(root)
     if not folder.is_dir():
-        yield CheckResult("snapshots", "fail", f"{root} is not a folder here")
+        yield CheckResult("snapshots", "fail", f"{root} is not a folder here", "create or mount it")
         return
     file_path = folder / f".outrider-doctor-{secrets.token_hex(8)}"
     link_path = file_path.with_suffix(".link")
@@ -517,10 +762,10 @@ def check_snapshot_folder(checked: CheckedNode) -> Iterator[CheckResult]:
         with contextlib.suppress(FileExistsError):
             link_path.hardlink_to(file_path)
             text = f"{root}: a link replaced an existing file; MANIFESTs would not be safe"
-            yield CheckResult("snapshots", "fail", text)
+            yield CheckResult("snapshots", "fail", text, "use a file system with hard links")
     except OSError as error:
         text = f"{root}: cannot write, sync and link there: {error.strerror}"
-        yield CheckResult("snapshots", "fail", text)
+        yield CheckResult("snapshots", "fail", text, f"{OWN_FOLDER} snapshots.root")
         return
     finally:
         for path in (file_path, link_path):
@@ -560,24 +805,50 @@ def _size(count: float) -> str:
 
 
 def check_ports(checked: CheckedNode) -> Iterator[CheckResult]:
-    """Check the agent's UDP port, and the port on which nothing may listen."""
+    """Check that an agent has its ports or could have them, and that the closed port is closed."""
     if checked.node is None or not checked.node.address:
         return
     agent = checked.config.get(AgentSection)
     address = checked.node.address
-    meanings: dict[str, tuple[CheckState, str]] = {
-        "reply": ("ok", "an agent answers"),
-        "refused": ("ok", "free: no agent runs yet"),
-        "none": ("warn", "no answer and no refusal: a firewall, or another program"),
-    }
-    state, meaning = meanings[_probe(address, agent.udp_port)]
-    yield CheckResult("agent port", state, f"{address}:{agent.udp_port}/udp: {meaning}")
+    yield from _check_agent_ports(agent, address)
     closed = f"{address}:{agent.closed_port}/udp"
     if _probe(address, agent.closed_port) == "refused":
         yield CheckResult("closed port", "ok", f"{closed} refuses, as probes expect")
     else:
         text = f"{closed} does not refuse: a node without an agent is taken for a lost one"
-        yield CheckResult("closed port", "fail", text)
+        fix = "let the firewall pass it and its ICMP answer, or change agent.closed_port"
+        yield CheckResult("closed port", "fail", text, fix)
+
+
+def _check_agent_ports(agent: AgentSection, address: str) -> Iterator[CheckResult]:
+    place = f"{address}:{agent.udp_port}/udp"
+    metrics_address = address if agent.metrics_address == "node" else agent.metrics_address
+    ports = {
+        "agent.metrics_port": (metrics_address, agent.metrics_port, socket.SOCK_STREAM),
+        "agent.copies_port": (address, agent.copies_port, socket.SOCK_STREAM),
+    }
+    errors = {key: error for key, port in ports.items() if (error := bind_error(*port))}
+    if errors:
+        time.sleep(0.5)  # an agent that is starting opens its UDP port next
+    answer = _probe(address, agent.udp_port)
+    if answer == "none" and (error := bind_error(address, agent.udp_port, socket.SOCK_DGRAM)):
+        ports["agent.udp_port"] = (address, agent.udp_port, socket.SOCK_DGRAM)
+        errors["agent.udp_port"] = error
+        deadline = time.monotonic() + AGENT_START_SECONDS * (error.errno == errno.EADDRINUSE)
+        while answer == "none" and time.monotonic() < deadline:
+            time.sleep(0.1)
+            answer = _probe(address, agent.udp_port)
+    if answer == "reply":
+        yield CheckResult("agent port", "ok", f"{place}: an agent answers")
+    elif agent.udp_port == 0:
+        yield CheckResult("agent port", "unknown", "the agent chooses it at its start")
+    elif errors:
+        for key, error in errors.items():
+            yield _port_failure("agent port", *ports[key][:2], error, key)
+    elif answer == "refused":
+        yield CheckResult("agent port", "ok", f"{place}: no agent runs yet; its ports are free")
+    else:
+        yield CheckResult("agent port", "warn", f"{place}: no answer and no refusal: a firewall")
 
 
 def _probe(address: str, port: int) -> Literal["reply", "refused", "none"]:
@@ -606,8 +877,11 @@ def check_gpus(checked: CheckedNode) -> Iterator[CheckResult]:
         yield CheckResult("cards", "unknown", text)
         return
     found = sum(1 for _ in folder.iterdir())
-    state: CheckState = "ok" if found == expected else "fail"
-    yield CheckResult("cards", state, f"{found} found, {expected} expected")
+    text = f"{found} found, {expected} expected"
+    if found == expected:
+        yield CheckResult("cards", "ok", text)
+    else:
+        yield CheckResult("cards", "fail", text, f"correct its `gpus` in [fleet], or {REPAIR}")
 
 
 class _CollectorLine(msgspec.Struct):
@@ -625,12 +899,14 @@ def check_collectors(checked: CheckedNode) -> Iterator[CheckResult]:
     options = ["--once", "--json", f"--config={checked.config.path}", f"--node={checked.name}"]
     command = [*module_command("outrider.cli.shell"), "agent", *options]
     try:
-        done = subprocess.run(command, capture_output=True, check=False, timeout=COLLECTORS_SECONDS)
+        done = subprocess.run(command, capture_output=True, check=False, timeout=CHILD_SECONDS)
         lines = msgspec.json.Decoder(_CollectorLine).decode_lines(done.stdout)
     except (subprocess.TimeoutExpired, *UNREADABLE):
         lines = []
     if not lines:
-        yield CheckResult("collectors", "fail", "they cannot be read: see `outrider agent --once`")
+        yield CheckResult(
+            "collectors", "fail", "they cannot be read", "`outrider agent --once` shows why"
+        )
         return
     statuses = {
         line.collector: CollectorStatus(line.state, (line.reason or "")[:REASON_CHARS_MAX])
@@ -641,7 +917,14 @@ def check_collectors(checked: CheckedNode) -> Iterator[CheckResult]:
     if reading:
         yield CheckResult("collectors", "ok", f"these read their sources: {', '.join(reading)}")
     for gap in gaps:
-        yield CheckResult("collectors", "fail" if gap.is_blind else "unknown", gap.text())
+        if gap.is_blind:
+            fix = (
+                "run the agent as root, and correct the source in [collectors]; where the node has"
+                " no such source, switch its collector off in agent.collectors"
+            )
+            yield CheckResult("collectors", "fail", gap.text(), fix)
+        else:
+            yield CheckResult("collectors", "unknown", gap.text())
 
 
 def check_coverage(checked: CheckedNode) -> Iterator[CheckResult]:
@@ -649,6 +932,11 @@ def check_coverage(checked: CheckedNode) -> Iterator[CheckResult]:
 
     A blind spot is a warning only: this check also runs before any agent has started.
     """
+    if checked.is_before_first_start:
+        yield CheckResult(
+            "coverage", "unknown", "nothing is watched until the witnesses are started"
+        )
+        return
     node = checked.node.node if checked.node else None
     try:
         answer = Client(checked.config, HANDSHAKE_SECONDS).get("/v1/coverage", node=node)
@@ -676,8 +964,7 @@ def check_lag(_checked: CheckedNode) -> Iterator[CheckResult]:
 
 def check_receive_buffer(checked: CheckedNode) -> Iterator[CheckResult]:
     """Check the kernel's limit for the receive buffer of witnesses on this machine."""
-    members = checked.config.get(WitnessSection).members
-    local = [member.name for member in members if _bind_error(member.address) is None]
+    local = [member.name for member in checked.local_witnesses]
     if not local:
         return
     nodes = len(checked.config.get(FleetSection).nodes)
@@ -689,14 +976,10 @@ def check_receive_buffer(checked: CheckedNode) -> Iterator[CheckResult]:
     yield CheckResult("receive buffer", state, text)
 
 
-def _bind_error(address: str) -> str | None:
+def _address_error(address: str) -> str | None:
     """Return why this machine cannot use an address; None: it can."""
-    with socket.socket(_family(address), socket.SOCK_DGRAM) as probe:
-        try:
-            probe.bind((address, 0))
-        except OSError as error:
-            return error.strerror or str(error)
-    return None
+    error = bind_error(address, 0, socket.SOCK_DGRAM)
+    return None if error is None else error.strerror or str(error)
 
 
 def _family(address: str) -> socket.AddressFamily:

@@ -2,12 +2,20 @@
 
 import asyncio
 import socket
-from collections import Counter
+from collections import Counter, OrderedDict
 from collections.abc import Callable
 
 from outrider.errors import OutriderError
 from outrider.protocol.credentials import NodeKeys
-from outrider.protocol.wire import HEARTBEAT_BYTES_MAX, Heartbeat, WireError, unpack_heartbeat
+from outrider.protocol.wire import (
+    HEARTBEAT_BYTES_MAX,
+    TRIAL_ACCEPTED,
+    TRIAL_PREFIX,
+    Heartbeat,
+    WireError,
+    trial_id,
+    unpack_heartbeat,
+)
 from outrider.system.clock import Clock, next_multiple
 
 #: Datagrams read before the event loop continues with other work (about 2 ms).
@@ -20,6 +28,8 @@ READ_PAUSE_SECONDS = (0.01, 0.02, 0.05, 0.1)
 BUFFER_BYTES = 8 << 20
 #: Datagrams read at once after a stall: what the buffer can hold, so that reading ends.
 DRAIN_MAX = 1 << 17
+#: Trial heartbeats whose outcome is kept.
+TRIALS_MAX = 4096
 
 
 class HeartbeatReceiver:
@@ -32,6 +42,7 @@ class HeartbeatReceiver:
         received: number of valid heartbeats; `refused`: of others, by reason.
         forged_t: when the last one with a wrong signature arrived, monotonic seconds.
         shared_t: the same for the last one that was signed with the key that all nodes share.
+        trials: id of a trial heartbeat -> `TRIAL_ACCEPTED`, or why it was refused.
     """
 
     def __init__(
@@ -51,6 +62,7 @@ class HeartbeatReceiver:
         self.refused: Counter[str] = Counter()
         self.forged_t = float("-inf")
         self.shared_t = float("-inf")
+        self.trials: OrderedDict[str, str] = OrderedDict()
         self._loop: asyncio.AbstractEventLoop | None = None
         self._read_t = float("-inf")
         #: Datagrams that were read since the pause began.
@@ -140,6 +152,9 @@ class HeartbeatReceiver:
             try:
                 beat = unpack_heartbeat(datagram, keys, node_keys)
             except WireError as error:
+                if datagram.startswith(TRIAL_PREFIX):
+                    self._note_trial(datagram)
+                    continue
                 self.refused[error.reason] += 1
                 self.forged_t = now if error.reason == "signature" else self.forged_t
                 continue
@@ -147,3 +162,13 @@ class HeartbeatReceiver:
                 self.shared_t = now
             beats.append(beat)
         return beats
+
+    def _note_trial(self, datagram: bytes) -> None:
+        outcome = TRIAL_ACCEPTED
+        try:
+            unpack_heartbeat(datagram.removeprefix(TRIAL_PREFIX), self._keys, self._node_keys)
+        except WireError as error:
+            outcome = error.reason
+        self.trials[trial_id(datagram)] = outcome
+        if len(self.trials) > TRIALS_MAX:
+            self.trials.popitem(last=False)

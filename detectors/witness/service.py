@@ -40,7 +40,15 @@ from detectors.ledger.views import (
     read_leader_state,
     read_view,
 )
-from detectors.witness.api import agents, coverage, enrollment, operators, reports, teams
+from detectors.witness.api import (
+    agents,
+    coverage,
+    enrollment,
+    operators,
+    reports,
+    teams,
+    trial_heartbeats,
+)
 from detectors.witness.api.agent_protocol import AgentConnections
 from detectors.witness.api.server import Access, Pages, serve
 from detectors.witness.bmc_sensors import BmcSensors
@@ -354,6 +362,9 @@ class Witness:
         assert self.receiver is not None
         return self.receiver.drain()
 
+    def _trial_outcome(self, trial: str) -> str | None:
+        return self.receiver.trials.get(trial) if self.receiver is not None else None
+
     def _application(self) -> web.Application:
         metrics = Metrics(self._readings, self.leader.counts.histograms)
         routes = agents.add_routes(
@@ -371,6 +382,7 @@ class Witness:
         operators.add_routes(self.pages, metrics, lambda: self._fleet, self._policy)
         reports.add_routes(self.pages)
         coverage.add_route(self.pages)
+        trial_heartbeats.add_route(self.pages, self._trial_outcome)
         account = self.config.get(SecuritySection).enroll_account
         if account and self.node_keys is not None:
             enrollment.add_route(self.pages, self.node_keys, account)
@@ -755,6 +767,7 @@ def run_witness(config: Config, name: str) -> None:
     Raises:
         OutriderError: it cannot start.
     """
+    config.get(LedgerSection).require_folder()
     witness = Witness(config, name)
     # Each agent holds a long poll open; the usual soft limit of 1,024 files is too low.
     _, hard = resource.getrlimit(resource.RLIMIT_NOFILE)

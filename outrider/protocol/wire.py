@@ -21,6 +21,9 @@ TAG_BYTES: Final = 16
 #: A longer datagram is never a heartbeat: name and boot id take up to 128 bytes each, the numbers
 #: less than 40.
 HEARTBEAT_BYTES_MAX: Final = 512
+#: Before a heartbeat, makes it a trial: a witness verifies it, but takes it for no sign of life.
+TRIAL_PREFIX: Final = b"trial:"
+TRIAL_ACCEPTED: Final = "accepted"
 
 #: A JSON object whose form another program or a user's file decides: Grafana, Prometheus, Slurm,
 #: Kubernetes, etcd. Only for the module that writes or reads that form; between our own modules,
@@ -224,6 +227,11 @@ def unpack_heartbeat(
         return beat
     _verify(body, tag, keys)
     return _decode_heartbeat(body)
+
+
+def trial_id(datagram: bytes) -> str:
+    """Return the id by which a witness is asked for the outcome of a trial heartbeat."""
+    return blake2s(datagram, digest_size=16).hexdigest()
 
 
 def _verify(body: bytes, tag: bytes, keys: tuple[bytes, ...]) -> None:

@@ -1,5 +1,6 @@
 """Checks of `outrider doctor`; none calls an unknown state healthy."""
 
+import asyncio
 import os
 import socket
 import threading
@@ -10,6 +11,7 @@ from typing import Any
 
 import msgspec
 import pytest
+from aiohttp.test_utils import TestServer
 
 from detectors.operators import doctor
 from detectors.operators.doctor import (
@@ -19,6 +21,9 @@ from detectors.operators.doctor import (
     check_snapshot_folder,
 )
 from detectors.operators.up import write_starter
+from detectors.witness.api import trial_heartbeats
+from detectors.witness.api.server import Access, Pages
+from detectors.witness.heartbeat_receiver import HeartbeatReceiver
 from drills.harness.ports import free_port
 from outrider.config.agent import AgentSection
 from outrider.config.alerts import AlertsConfig
@@ -29,7 +34,7 @@ from outrider.config.site import Config, SiteSection, read_config
 from outrider.config.snapshots import SnapshotsSection
 from outrider.config.targets import Target
 from outrider.config.witness import Member, WitnessSection
-from outrider.protocol.credentials import EVERY_NODE, NodeKeys
+from outrider.protocol.credentials import EVERY_NODE, AgentCredential, NodeKeys
 
 
 @pytest.fixture
@@ -45,7 +50,13 @@ def checked(tmp_path: Path, closed_port: int) -> CheckedNode:
     sections: dict[str, msgspec.Struct] = {
         "site": SiteSection(),
         "fleet": FleetSection(nodes=(node,)),
-        "agent": AgentSection(run_dir=str(tmp_path), udp_port=closed_port, closed_port=closed_port),
+        "agent": AgentSection(
+            run_dir=str(tmp_path),
+            udp_port=closed_port,
+            closed_port=closed_port,
+            metrics_port=0,
+            copies_port=0,
+        ),
         "security": SecuritySection(
             heartbeat_key_file=str(tmp_path / "heartbeat"), agent_token_file=str(tmp_path / "agent")
         ),
@@ -89,7 +100,7 @@ def test_a_healthy_node_passes(checked: CheckedNode) -> None:
     ("name", "state", "expected"),
     [
         (None, "unknown", "no --node"),
-        ("n7", "fail", "not in \\[fleet\\] \\(known: n1"),
+        ("n7", "fail", "not in \\[fleet\\], which has n1"),
         ("n1", "ok", "127.0.0.1"),
     ],
 )
@@ -208,7 +219,9 @@ def test_fails_if_another_user_owns_the_agents_folder(
 def test_fails_if_something_listens_on_the_closed_port(checked: CheckedNode) -> None:
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as listener:
         listener.bind(("127.0.0.1", 0))
-        agent = AgentSection(udp_port=1, closed_port=listener.getsockname()[1])
+        agent = AgentSection(
+            udp_port=1, closed_port=listener.getsockname()[1], metrics_port=0, copies_port=0
+        )
         assert states(doctor.check_ports(changed(checked, agent=agent)))[1] == "fail"
 
 
@@ -236,13 +249,15 @@ def test_asks_a_witness_as_an_agent_does(
     assert expected in finding.text
 
 
-def test_fails_without_a_quorum_of_witnesses(checked: CheckedNode, closed_port: int) -> None:
+def test_fails_without_a_quorum_of_witnesses(
+    checked: CheckedNode, closed_port: int, tmp_path: Path
+) -> None:
+    (tmp_path / "w0").mkdir()  # it has run before
     members = tuple(
         Member(name=f"w{index}", http_port=closed_port, heartbeat_port=1) for index in range(3)
     )
-    found = list(
-        doctor.check_connections(changed(checked, witness=WitnessSection(members=members)))
-    )
+    section = WitnessSection(members=members, state_dir=str(tmp_path))
+    found = list(doctor.check_connections(changed(checked, witness=section)))
     assert [finding.check for finding in found if finding.state == "fail"][-1] == "quorum"
 
 
@@ -272,6 +287,7 @@ def test_without_a_node_it_uses_the_token_of_a_service(
     config = read_config(path)
     security = config.get(SecuritySection)
     write_secret(Path(security.node_key_file))
+    (tmp_path / "outrider-state/w1").mkdir()
     shown = []
 
     def request(member: Member, token: str, node: str) -> CheckResult:
@@ -306,3 +322,121 @@ def test_a_node_whose_agent_would_see_no_kernel_log_fails(
     checked = CheckedNode(config, config.get(FleetSection).nodes[0], "n1")
     failed = [one.text for one in doctor.check_collectors(checked) if one.state == "fail"]
     assert [text.startswith("blind: kernel log") for text in failed] == [True] * failures
+
+
+def test_it_checks_the_node_with_the_host_name(
+    checked: CheckedNode, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(socket, "gethostname", lambda: "n1")
+    found = {result.check: result for result in doctor.run_checks(checked.config, None)}
+    assert found["node"].text == "n1 at 127.0.0.1"
+
+
+def test_an_unknown_node_is_the_only_failure_and_gets_a_suggestion(checked: CheckedNode) -> None:
+    (result,) = doctor.run_checks(checked.config, "n11")
+    assert (result.check, result.state) == ("node", "fail")
+    assert "did you mean n1?" in result.fix
+
+
+def test_an_enrolled_machine_whose_host_name_is_no_node_fails(
+    checked: CheckedNode, tmp_path: Path
+) -> None:
+    (tmp_path / "own").touch()
+    security = SecuritySection(node_credential_file=str(tmp_path / "own"))
+    enrolled = CheckedNode(changed(checked, security=security).config, None, None)
+    assert states(doctor.check_node(enrolled)) == ["fail"]
+
+
+def with_witness(checked: CheckedNode, state: Path, **ports: int) -> CheckedNode:
+    member = Member(name="w1", **{"http_port": free_port(), "heartbeat_port": free_port()} | ports)
+    return changed(
+        checked,
+        witness=WitnessSection(members=(member,), state_dir=str(state)),
+        ledger=LedgerSection(path=str(state / "ledger.db")),
+    )
+
+
+def test_witnesses_that_were_never_started_need_only_free_ports(
+    checked: CheckedNode, tmp_path: Path
+) -> None:
+    assert states(doctor.check_connections(with_witness(checked, tmp_path))) == ["ok"]
+    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as other:
+        other.bind(("127.0.0.1", 0))
+        taken = with_witness(checked, tmp_path, heartbeat_port=other.getsockname()[1])
+        (result,) = doctor.check_connections(taken)
+    assert result.state == "fail" and "heartbeat_port" in result.fix
+
+
+def test_fails_if_witnesses_cannot_write_their_state(checked: CheckedNode, tmp_path: Path) -> None:
+    assert states(doctor.check_state_folders(with_witness(checked, tmp_path / "a/b"))) == ["ok"]
+    assert not (tmp_path / "a").exists()
+    (tmp_path / "a").touch()
+    found = list(doctor.check_state_folders(with_witness(checked, tmp_path / "a/b")))
+    assert [result.fix.split()[-1] for result in found] == ["witness.state_dir", "ledger.path"]
+    assert all("Not a directory" in result.text for result in found)
+
+
+@pytest.mark.parametrize("key", ["metrics_port", "copies_port"])
+def test_fails_if_another_program_has_a_port_of_the_agent(
+    checked: CheckedNode, closed_port: int, key: str
+) -> None:
+    with socket.create_server(("127.0.0.1", 0)) as other:
+        ports = {"metrics_port": 0, "copies_port": 0, key: other.getsockname()[1]}
+        agent = AgentSection(udp_port=closed_port, closed_port=closed_port, **ports)
+        result, _ = doctor.check_ports(changed(checked, agent=agent))
+    assert result.state == "fail" and result.fix.endswith(f"agent.{key}")
+
+
+@pytest.mark.parametrize(
+    ("mistake", "state", "expected"),
+    [
+        ("", "ok", "arrived at"),
+        ("port", "fail", "none arrived"),
+        ("key", "fail", "wrong signature"),
+        ("old witness", "unknown", "HTTP 404"),
+    ],
+)
+async def test_a_trial_heartbeat_must_arrive_and_is_no_sign_of_life(
+    checked: CheckedNode, ledger, monkeypatch, mistake: str, state: str, expected: str
+) -> None:
+    monkeypatch.setattr(doctor, "ARRIVAL_SECONDS", 0.0)
+    shared = checked.config.get(SecuritySection)
+    security = msgspec.structs.replace(shared, operator_token_file=shared.heartbeat_key_file)
+    credential = security.agent_credential("n1")
+    heard: list[object] = []
+    receiver = HeartbeatReceiver("127.0.0.1", 0, credential.keys, heard.extend, ledger.clock)
+    pages = Pages(Access.from_section(security, None), checked.config, ledger, None)
+
+    def outcome_of(trial: str) -> str | None:
+        receiver.drain()
+        return receiver.trials.get(trial)
+
+    if mistake != "old witness":
+        trial_heartbeats.add_route(pages, outcome_of)
+    if mistake == "key":
+        credential = AgentCredential(credential.token, (b"x" * 32,))
+    try:
+        async with TestServer(pages.application(10_000)) as server:
+            port = free_port() if mistake == "port" else receiver.port
+            member = Member(name="w1", http_port=server.port, heartbeat_port=port)
+            result = await asyncio.to_thread(doctor.try_heartbeat, member, credential, checked.node)
+        receiver.drain()
+    finally:
+        receiver.close()
+    assert result.state == state and expected in result.text
+    assert not heard and not receiver.refused
+
+
+@pytest.mark.real
+@pytest.mark.parametrize(("has_secret", "state"), [(True, "ok"), (False, "fail")])
+def test_checks_that_the_deliverer_can_use_its_targets(
+    tmp_path: Path, has_secret: bool, state: str
+) -> None:
+    write_starter(path := tmp_path / "site.toml")
+    target = '[[alerts.targets]]\nname = "pager"\nurl = "http://127.0.0.1:9/"\n'
+    path.write_text(f'{path.read_text()}{target}secret_files = ["hook"]\n')
+    if has_secret:
+        write_secret(tmp_path / "hook")
+    (result,) = doctor.check_senders(CheckedNode(read_config(path), None, None))
+    assert result.state == state
+    assert ("pager" if has_secret else "hook") in result.text
