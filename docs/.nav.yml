@@ -5,6 +5,7 @@ nav:
   - Tutorials: [tutorials/*.md]
   - How-to guides:
       - Install:
+          - how-to/install.md
           - how-to/sizing.md
           - how-to/kubernetes.md
           - how-to/witnesses.md

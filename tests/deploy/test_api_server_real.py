@@ -144,7 +144,7 @@ def upgraded(cluster: ApiServer) -> ApiServer:
     secret = "kubectl -n outrider get secret outrider -o jsonpath={.data}"
     before = cluster.shell(secret)
     values = "jobs.namespaces={default},repairs.enabled=true,monitoring.dashboards=true"
-    cluster.shell(f"{documented('helm upgrade')} --set '{values}'")
+    cluster.shell(f"{documented('helm upgrade outrider')} --set '{values}'")
     assert cluster.shell(secret) == before
     schema = {"openAPIV3Schema": {"type": "object", "x-kubernetes-preserve-unknown-fields": True}}
     versions = [{"name": "v1alpha1", "served": True, "storage": True, "schema": schema}]
