@@ -117,9 +117,11 @@ def _failed_switch_or_rack(cause: Incident, effect: Incident) -> bool | None:
 
 
 def _another_tool_reports_it(cause: Incident, effect: Incident) -> bool | None:
+    """Explain a report by a fault of its node. A failed fan or power supply must not hide one."""
     if effect.fault != "node.reported":
         return None
-    is_own = cause.culprit in OF_A_MACHINE and cause.fault != "node.reported"
+    is_redundant_part = "sensor" in _entry(cause).witnesses
+    is_own = cause.culprit in OF_A_MACHINE and cause.fault != effect.fault and not is_redundant_part
     return is_own and _share_a_node(cause, effect) and _severity(cause) >= _severity(effect)
 
 

@@ -11,6 +11,11 @@ from outrider.parsers import dcgm, ports
 
 #: Of kube-state-metrics. `Ready` is not read: a node that does not answer is silence, no report.
 CONDITION: Final = "kube_node_status_condition"
+#: States of ipmi_exporter's sensors: 0 nominal, 1 warning, 2 critical, NaN unknown. The second has
+#: those without a unit, redundancy among them, by their IPMI sensor `type`.
+IPMI_FAN: Final = "ipmi_fan_speed_state"
+IPMI_SENSOR: Final = "ipmi_sensor_state"
+_IPMI_PARTS: Final = {"fan": "fan", "power supply": "power_supply", "power unit": "power_supply"}
 
 
 class Form(Enum):
@@ -26,6 +31,7 @@ class Form(Enum):
     MOUNT = auto()
     BOOT = auto()
     CONDITION = auto()
+    SENSOR = auto()
     #: These say what a device or machine is, and become no signals.
     PORT_PROPERTY = auto()
     NAME = auto()
@@ -61,7 +67,7 @@ class Channel(NamedTuple):
     """One measure of one part of a node. Series whose other labels differ continue each other.
 
     Attributes:
-        device: the GPU, port, mount or condition; empty: the machine.
+        device: the GPU, port, mount, sensor or condition; empty: the machine.
         part: tells the series of one measure apart: an Xid's code, a link, a counter's name.
         factor: to the measure's unit.
     """
@@ -74,8 +80,10 @@ class Channel(NamedTuple):
 
     @property
     def exporter(self) -> str:
-        """`gpus` or `host`, which are scraped apart; empty for a condition of Kubernetes."""
-        return "gpus" if self.form in OF_GPUS else "" if self.form is Form.CONDITION else "host"
+        """`gpus` or `host`, which are scraped apart; empty for Kubernetes and the BMC."""
+        if self.form in (Form.CONDITION, Form.SENSOR):
+            return ""
+        return "gpus" if self.form in OF_GPUS else "host"
 
 
 def gpu_channel(
@@ -116,6 +124,10 @@ def channel_of(name: str, labels: dict[str, str]) -> Channel | None:
         return port_channel(device, port, ports.port_part(name, labels))
     if host := ports.host_measure(name, labels):
         return host_channel(name, *host)
+    if name in (IPMI_FAN, IPMI_SENSOR):
+        kind = "fan" if name == IPMI_FAN else _IPMI_PARTS.get(labels.get("type", "").lower())
+        sensor = (labels.get("name", ""), labels.get("id", ""))
+        return Channel(Form.SENSOR, sensor, kind) if kind else None
     condition = labels.get("condition", "")
     is_failure = any(
         fnmatchcase(condition.lower(), pattern.lower()) for pattern in FAILURE_CONDITIONS

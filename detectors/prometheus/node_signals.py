@@ -162,6 +162,8 @@ class NodeSignals:
         for tracks in _by_device(by_form[Form.MOUNT]).values():
             found += self._mount(tracks, is_partial=is_partial)
         found += self._conditions(by_form[Form.CONDITION])
+        for track in by_form[Form.SENSOR]:
+            found += self._sensor(track)
         for track in self._tracks.values():
             track.end_piece()
         return sorted(found, key=lambda one: one.signal.t)
@@ -406,6 +408,26 @@ class NodeSignals:
                     yield Reading(
                         signal, track.quote(value), channel, lasts=is_bad, channel=channel
                     )
+
+    def _sensor(self, track: Track) -> Iterator[Reading]:
+        """Yield when a fan or a power supply fails, and when it is nominal again."""
+        channel = track.channel
+        name, number = channel.device
+        data = {"part": channel.measure, "name": f"{name[:60]} [{number[:10]}]"}
+        for t, value in track.points:
+            if value is None or bool(value) == bool(track.value):
+                continue
+            track.value = value
+            signal = Signal(
+                t=t,
+                kind="sensor",
+                node=self.node,
+                value="failed" if value else "ok",
+                data=data,
+                text={0: None, 1: "state warning"}.get(int(value), "state critical"),
+                source=SOURCE,
+            )
+            yield Reading(signal, track.quote(value), channel, lasts=bool(value), channel=channel)
 
     def _conditions(self, tracks: list[Track]) -> Iterator[Reading]:
         """Yield all failure conditions of a Kubernetes node whenever one of them changes."""

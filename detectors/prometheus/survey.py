@@ -4,7 +4,13 @@ from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
 from typing import Final
 
-from detectors.prometheus.channels import CONDITION, Form, channel_of, is_for_pages_only
+from detectors.prometheus.channels import (
+    CONDITION,
+    IPMI_SENSOR,
+    Form,
+    channel_of,
+    is_for_pages_only,
+)
 from detectors.prometheus.client import Store, StoreError
 from detectors.prometheus.exporter_gaps import KINDS_OF
 from detectors.prometheus.labels import UUID_LABELS, StoreLabels, label_value, matchers, quoted
@@ -23,6 +29,7 @@ _MEASURE_LABELS: Final = {
     "outrider_port_events_total": "counter",
     "outrider_port_fec_events_total": "kind",
     CONDITION: "condition",
+    IPMI_SENSOR: "type",
 }
 NO_KNOWN_SERIES: Final = (
     "has no series that Outrider knows (of dcgm-exporter, node_exporter or its agent) in that time"

@@ -33,6 +33,15 @@ def test_a_rank_that_dies_beside_a_failed_fan_restarts_in_place() -> None:
     assert restart.replace == ()
 
 
+def test_a_failed_fan_does_not_hide_what_another_tool_reports() -> None:
+    cluster = Cluster()
+    cluster.run(10)
+    report(cluster, "failed", "Fan3", "fan")
+    cluster.signal("node_report", node="n2", value="failed", text="condition GpuMemWatch")
+    cluster.run(3)
+    assert "node.reported" in cluster.confirmed()
+
+
 def test_an_unknown_part_or_value_opens_nothing() -> None:
     cluster = Cluster()
     cluster.run(10)

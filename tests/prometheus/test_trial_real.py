@@ -255,6 +255,8 @@ def test_reads_the_agents_series_and_node_conditions_and_names_stay_text(
     steady = block.add_course(np.full(len(times), 40.0))
     rises = block.add_course((times >= start + 3 * HOUR).astype(float))
     falls = block.add_course((times < start + 3 * HOUR).astype(float))
+    unknown = block.add_course(np.full(len(times), np.nan))
+    bmc = {"instance": "bmc"}
     odd = 'n"1\\|.*}\x1b[2J'
     gpu = {"gpu": "0", "uuid": "GPU-1"}
     rows = [
@@ -265,6 +267,11 @@ def test_reads_the_agents_series_and_node_conditions_and_names_stay_text(
         ("n2", "kube_node_status_condition", {"condition": "GpuMemWatch", "status": "true"}, rises),
         ("n3", "kube_node_status_condition", {"condition": "Ready", "status": "true"}, falls),
         ("n3", "outrider_port_up", {"nic": "mlx5_0", "port": "1"}, falls),
+        ("n2", "ipmi_fan_speed_state", bmc | {"id": "12", "name": "Fan1A"}, rises),
+        ("n2", "ipmi_fan_speed_state", bmc | {"id": "13", "name": "Fan2A"}, unknown),
+        ("n4", "ipmi_sensor_state", bmc | {"name": "PS Redundancy", "type": "Power Supply"}, rises),
+        ("n3", "ipmi_sensor_state", bmc | {"name": "PS2", "type": "Power Supply"}, unknown),
+        ("n3", "ipmi_sensor_state", bmc | {"name": "Lid", "type": "Physical Security"}, rises),
         ("n4", "outrider_port_up", {"nic": "mlx5_0", "port": "1", "cluster": "b"}, falls),
         ("web", "node_edac_uncorrectable_errors_total", {}, rises),
     ]
@@ -283,6 +290,8 @@ def test_reads_the_agents_series_and_node_conditions_and_names_stay_text(
         (odd, "gpu.row_remap_failed", 3 * HOUR),
         ("n2", "node.reported", 3 * HOUR),
         ("n3", "nic.down", 3 * HOUR),
+        ("n2", "node.fan", 3 * HOUR),
+        ("n4", "node.power_supply", 3 * HOUR),
     }
     assert "Not judged: 1 machine without GPU series." in summary["notes"]
 

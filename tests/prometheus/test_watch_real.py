@@ -11,6 +11,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 import msgspec
+import numpy as np
 import pytest
 from aiohttp import web
 
@@ -21,6 +22,7 @@ from detectors.witness.service import Witness
 from drills.harness.settings import free_members, make_secrets, watch_settings
 from drills.prometheus_history.site import GAUGES, HOUR, Site, prometheus
 from drills.prometheus_history.stores import prometheus_with
+from drills.prometheus_history.tsdb_block import Block
 from outrider.config.policy import Policy
 from outrider.config.prometheus import PrometheusSection
 from outrider.config.site import read_config
@@ -198,6 +200,27 @@ async def test_a_frozen_exporter_and_two_machines_of_one_name_are_blind_spots(
     assert "frozen" in blind[0][0]
     assert "differ in the label cluster (a, b)" in blind[1][0]
     assert (blind[2], list(watched.watch.agentless), watched.decisions) == ([], ["gpu-0003"], [])
+
+
+async def test_lost_redundancy_in_ipmi_exporter_pages_until_it_is_back(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("detectors.witness.prometheus_watch.SMALL_FLEET", 0)
+    start = 1_772_582_400
+    times = np.arange(start, start + 2 * HOUR, 60)
+    block = Block(times)
+    lost = block.add_course(2.0 * ((times >= start + 1200) & (times < start + 2400)))
+    steady = block.add_course(np.full(len(times), 40.0))
+    gpu = {"__name__": "outrider_gpu_temperature_celsius", "gpu": "0", "instance": "n1:9470"}
+    bmc = {"__name__": "ipmi_sensor_state", "instance": "bmc", "type": "Power Supply", "id": "7"}
+    block.write(tmp_path / "data", [(gpu | {"node": "n1"}, steady), (bmc | {"node": "n1"}, lost)])
+    with prometheus(tmp_path) as (url, _):
+        async with watching(url, start + 900, Node(node="n1", gpus=1)) as site:
+            await site.read(12)
+            assert site.still_open() == ["node.power_supply"]
+            await site.read(4)
+    assert site.confirmed() == [("n1", "node.power_supply")] and site.still_open() == []
+    assert [item.action for item in site.decisions if isinstance(item, Action)] == ["page"]
 
 
 async def test_a_node_with_an_agent_is_left_to_it(past_site: Site, store_url: str) -> None:
