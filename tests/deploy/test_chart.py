@@ -13,6 +13,7 @@ import yaml
 from kubernetes_validate import ValidationError, validate
 
 from alerts.rules.prometheus import rule_file
+from outrider.check_nodes.command import check_nodes
 from outrider.config.alerts import AlertsConfig
 from outrider.config.fleet import FleetSection
 from outrider.config.security import SecuritySection
@@ -134,6 +135,16 @@ def test_gpu_nodes_get_no_key_and_no_token_of_people() -> None:
     volumes = agents["spec"]["template"]["spec"]["volumes"]
     (secret,) = [one["secret"] for one in volumes if "secret" in one]
     assert {item["key"] for item in secret["items"]} == {"agent-metrics"}
+
+
+def test_the_job_that_checks_nodes_is_valid_and_its_options_exist() -> None:
+    service, job = yaml.safe_load_all((ROOT / "deploy/kubernetes/check-nodes.yaml").read_text())
+    assert validate(service, "1.34", strict=True) and validate(job, "1.34", strict=True)
+    pod = job["spec"]["template"]["spec"]
+    given = check_nodes.make_context("check-nodes", list(pod["containers"][0]["args"])).params
+    assert given["nnodes"] == job["spec"]["parallelism"] == job["spec"]["completions"]
+    assert pod["subdomain"] == service["metadata"]["name"]
+    assert given["rdzv_endpoint"].startswith(f"{job['metadata']['name']}-0.{pod['subdomain']}:")
 
 
 def test_chart_grants_the_rights_of_the_plain_manifests() -> None:
