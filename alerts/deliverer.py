@@ -29,12 +29,15 @@ from prometheus_client.registry import Collector
 
 from alerts.audit import delivery_entry
 from alerts.disabled_targets import CircuitBreaker, DisabledTargets
+from alerts.node_checks import NodeCheckRunner
 from alerts.registry import make_senders
 from alerts.schedulers.base import SchedulerSender
 from alerts.schedulers.launcher import RESTART, LauncherRestarts
 from alerts.schedulers.outdated import LateOrders
 from alerts.schedulers.watch import SchedulerWatch
+from alerts.schedulers.witness_client import Report, WitnessClient
 from alerts.sender import Attempt, Sender
+from alerts.webhook_schema import read_message
 from detectors.ledger import make_ledger
 from detectors.ledger.protocol import Audit, Ledger, LedgerError, OutboxRow, RowState
 from detectors.witness.api import server
@@ -45,12 +48,13 @@ from outrider.config.alerts import AlertsConfig
 from outrider.config.fleet import FleetSection
 from outrider.config.ledger import LedgerSection
 from outrider.config.security import SecuritySection
-from outrider.config.site import Config, SiteSection, read_config
+from outrider.config.site import Config, SiteSection, read_config, site_policy
 from outrider.config.witness import WitnessSection
 from outrider.errors import InputError, OutriderError
 from outrider.fleet import leaf_of
 from outrider.incidents import ResultDetail
 from outrider.metrics import METRICS
+from outrider.protocol.wire import UNREADABLE
 from outrider.shell_commands import outrider_command
 from outrider.system.addresses import is_loopback
 from outrider.system.tls import ReloadingContext, certificate_metrics, server_context
@@ -240,6 +244,7 @@ class Deliverer:
     holder: str
     jitter: random.Random
     metrics: DelivererMetrics = field(default_factory=DelivererMetrics)
+    node_checks: NodeCheckRunner | None = None
 
     def __post_init__(self) -> None:
         failures = self.settings.breaker_failures
@@ -273,6 +278,8 @@ class Deliverer:
                 await sender.open()
             async with asyncio.TaskGroup() as group:
                 group.create_task(self._keep_lease())
+                if self.node_checks is not None:
+                    group.create_task(self.node_checks.run(self._may_send))
                 for sender in self.senders:
                     if isinstance(sender, SchedulerSender):
                         seconds = self.settings.node_reports_seconds
@@ -413,6 +420,10 @@ class Deliverer:
         task.add_done_callback(on_end)
 
     async def _deliver(self, row: OutboxRow, route: Route | None) -> None:
+        if self.node_checks is not None and row.type == RESTART and not row.dry_run:
+            with contextlib.suppress(*UNREADABLE):  # the sender says what is wrong
+                order = read_message(row.body).data
+                await self.node_checks.stop([*order.slots, *(move.to for move in order.replace)])
         try:
             if row.dry_run:
                 detail = ResultDetail(
@@ -567,16 +578,38 @@ async def serve(config: Config) -> None:
     switches = {node.node: leaf_of(node) for node in config.get(FleetSection).nodes}
     following = asyncio.create_task(follow_switches(config, switches))
     try:
-        senders = make_senders(settings, ledger, config.get(SiteSection).name, switches)
+        has_checks = settings.repair.is_set or site_policy(config).node_check_seconds
+        report = _witness_reports(config) if has_checks else None
+        node_checks = _node_checks(config, ledger, report)
+        senders = make_senders(settings, ledger, config.get(SiteSection).name, switches, report)
         security = config.get(SecuritySection)
         tokens = security.viewer_tokens() if security.viewer_token_file else ()
         async with metrics.serve(settings, ledger, tokens), scheduler_reports(config, ledger):
             holder = f"deliverer-{time.monotonic_ns():x}"
             jitter = random.Random()  # noqa: S311
-            await Deliverer(ledger, settings, senders, holder, jitter, metrics).run()
+            await Deliverer(ledger, settings, senders, holder, jitter, metrics, node_checks).run()
     finally:
         following.cancel()
         await ledger.close()
+
+
+def _witness_reports(config: Config) -> Report | None:
+    """Return what sends signals; None without witnesses, or a key or a token of the agents."""
+    witnesses = config.get(WitnessSection)
+    security = config.get(SecuritySection)
+    can_send = witnesses.members and (security.node_key_file or security.agent_token_file)
+    return WitnessClient(witnesses, security).send if can_send else None
+
+
+def _node_checks(config: Config, ledger: Ledger, report: Report | None) -> NodeCheckRunner | None:
+    """Return what runs the tests of idle nodes, if the policy has them. Raises InputError."""
+    if not site_policy(config).node_check_seconds:
+        return None
+    check = config.get(AlertsConfig).spare_check
+    if not check.command or report is None:
+        lacking = "security.node_key_file" if check.command else "alerts.spare_check.command"
+        raise InputError(f"needs {lacking}", key="policy.node_check_seconds")
+    return NodeCheckRunner(ledger, check, report)
 
 
 async def follow_switches(config: Config, switches: dict[str, str]) -> None:
@@ -598,18 +631,14 @@ async def scheduler_reports(config: Config, ledger: Ledger) -> AsyncIterator[Non
     Needs witnesses in the configuration, and a key or a token of the agents.
     """
     settings = config.get(AlertsConfig)
-    witnesses = config.get(WitnessSection)
-    security = config.get(SecuritySection)
-    can_send = witnesses.members and (security.node_key_file or security.agent_token_file)
-    if not (can_send and (settings.kubernetes or settings.slurm)):
+    send = _witness_reports(config) if settings.kubernetes or settings.slurm else None
+    if send is None:
         yield
         return
     from alerts.schedulers.kueue_watch import KueueWatch
     from alerts.schedulers.node_reports import readers
     from alerts.schedulers.slurm_suspensions import SuspensionReporter
-    from alerts.schedulers.witness_client import WitnessClient
 
-    send = WitnessClient(witnesses, security).send
     watched = [one for one in settings.kubernetes if one.watch_kueue and one.rank_map]
     work = [*readers(settings, send), *(KueueWatch(one, send).run() for one in watched)]
     work += [SuspensionReporter(slurm, ledger, send).run() for slurm in settings.slurm]

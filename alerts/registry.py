@@ -11,6 +11,7 @@ from typing import Any, Final
 import msgspec
 
 from alerts.schedulers.base import SchedulerSender
+from alerts.schedulers.witness_client import Report
 from alerts.sender import Sender, Surroundings
 from detectors.ledger.protocol import Ledger
 from outrider.config.alerts import AlertsConfig
@@ -28,12 +29,17 @@ _NO_SWITCHES: Mapping[str, str] = MappingProxyType({})
 
 
 def make_senders(
-    settings: AlertsConfig, ledger: Ledger, site: str, switches: Mapping[str, str] = _NO_SWITCHES
+    settings: AlertsConfig,
+    ledger: Ledger,
+    site: str,
+    switches: Mapping[str, str] = _NO_SWITCHES,
+    report: Report | None = None,
 ) -> list[Sender]:
     """Return a sender for each configured target.
 
     Args:
         switches: node -> its leaf switch, where it has exactly one; a label of its alerts.
+        report: sends signals to the witnesses.
 
     Raises:
         InputError: a secret cannot be read, or a package that a kind needs is missing.
@@ -53,7 +59,11 @@ def make_senders(
         apis = (
             KubeApi(one) for one in settings.kubernetes if one.name == settings.repair.nvsentinel
         )
-        senders.append(RepairSender(settings.repair, ledger, schedulers, next(apis, None)))
+        senders.append(
+            RepairSender(
+                settings.repair, ledger, schedulers, next(apis, None), settings.spare_check, report
+            )
+        )
     return [*senders, *scheduler_senders]
 
 

@@ -40,6 +40,8 @@ class Data(msgspec.Struct, frozen=True, kw_only=True):
       chooses. Empty: unknown.
     - `placement`: its `avoided` and `suspects` are nodes that the job leaves although they are not
       quarantined. The rest is for the launchers of `outrider run`.
+    - `checked`: spares of a restart that the site tests while they wait, so that they need no check
+      now. `needs_check`: a repaired node must pass that test before its release.
     - `fence`: only grows. Drop a message with a lower fence than the highest one seen for the
       same job or node.
     - `dry_run`: if true, change nothing.
@@ -65,6 +67,8 @@ class Data(msgspec.Struct, frozen=True, kw_only=True):
     slots: tuple[str | None, ...] = ()
     resume: Resume | None = None
     placement: Placement | None = None
+    checked: tuple[str, ...] = ()
+    needs_check: bool = False
 
     def suspects(self) -> set[str]:
         """Return the nodes that the job should run on only if it gets no others."""

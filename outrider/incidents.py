@@ -481,10 +481,17 @@ class NodeTarget(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class RepairTarget(NodeTarget, frozen=True, kw_only=True):
-    """Target of `repair`. `repair`: `reset_gpu` or `reboot_node`; `subject`: the faulty part."""
+    """Target of `repair`.
+
+    Attributes:
+        repair: `reset_gpu` or `reboot_node`.
+        subject: the faulty part.
+        needs_check: the node must pass the test of spares before its release.
+    """
 
     repair: str
     subject: Subject
+    needs_check: bool | msgspec.UnsetType = msgspec.UNSET
 
 
 class SnapshotTarget(msgspec.Struct, frozen=True, kw_only=True):
@@ -505,6 +512,7 @@ class RestartTarget(msgspec.Struct, frozen=True, kw_only=True):
         user: number of the user that the job runs as; None: unknown.
         replay: the steps that the next attempt runs again, or skips.
         placement: the rest of the decision.
+        checked: its spares that need no check now.
     """
 
     job: str
@@ -515,6 +523,7 @@ class RestartTarget(msgspec.Struct, frozen=True, kw_only=True):
     resume: Resume = Resume()
     replay: ReplayPlan | msgspec.UnsetType = msgspec.UNSET
     placement: Placement | msgspec.UnsetType = msgspec.UNSET
+    checked: tuple[str, ...] | msgspec.UnsetType = msgspec.UNSET
 
 
 class PageTarget(msgspec.Struct, frozen=True, kw_only=True):

@@ -477,6 +477,16 @@ _ALL: Final[tuple[Metric, ...]] = (
         ),
     ),
     Metric(
+        name="outrider_checked_nodes",
+        type="gauge",
+        component="witness",
+        labels=("result",),
+        help=(
+            "Nodes that the site tests while they are idle, by their newest test: due, running, "
+            "passed, failed, unknown."
+        ),
+    ),
+    Metric(
         name="outrider_spares_free",
         type="gauge",
         component="witness",

@@ -1,12 +1,21 @@
 """Run the site's health check on the spares of a restart, right before they are used."""
 
 import asyncio
+from collections.abc import Sequence
 
 from alerts.sender import Attempt
 from alerts.webhook_schema import Data
 from outrider.config.alerts import SpareCheck
 from outrider.incidents import ResultDetail
+from outrider.parsers.hostlist import compress
 from outrider.system.site_commands import fill, run_command, unsafe_value
+
+
+def check_command(
+    check: SpareCheck, node: str, *, group: Sequence[str] = (), job: str = ""
+) -> list[str]:
+    """Return the command for a node. `group`: the nodes that are tested together with it."""
+    return fill(check.command, {"node": node, "nodes": compress(group or [node]), "job": job})
 
 
 async def refuse_unfit_spares(check: SpareCheck, order: Data) -> Attempt | None:
@@ -19,8 +28,8 @@ async def refuse_unfit_spares(check: SpareCheck, order: Data) -> Attempt | None:
     job = order.job or ""
     if (reason := unsafe_value(check.command, {"job": job})) is not None:
         return _refusal(reason, "unsafe_name")  # the spare is not at fault
-    spares = sorted({move.to for move in order.replace if move.to})
-    commands = (fill(check.command, {"node": node, "job": job}) for node in spares)
+    spares = sorted({move.to for move in order.replace if move.to}.difference(order.checked))
+    commands = (check_command(check, node, job=job) for node in spares)
     runs = await asyncio.gather(*(run_command(words, check.timeout_seconds) for words in commands))
     unfit = {node: run.failure for node, run in zip(spares, runs, strict=True) if run.failure}
     if not unfit:

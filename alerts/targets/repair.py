@@ -12,12 +12,16 @@ import time
 from collections.abc import Sequence
 from typing import Final
 
+from alerts.node_checks import result_signal
 from alerts.schedulers.base import Scheduler, SchedulerError, order_node
 from alerts.schedulers.kube_api import Conflict, KubeApi
+from alerts.schedulers.spare_check import check_command
+from alerts.schedulers.witness_client import Report
 from alerts.sender import Attempt
 from alerts.webhook_schema import Data, read_message
 from detectors.ledger.protocol import Control, Ledger, Origin, OutboxRow, encode_body
 from detectors.witness.operator_input import put_command
+from outrider.config.alerts import SpareCheck
 from outrider.config.targets import NodeRepairTarget
 from outrider.shell_commands import outrider_command
 from outrider.system.site_commands import fill, run_command, unsafe_value
@@ -38,6 +42,7 @@ class RepairSender:
     Args:
         schedulers: asked whether the node is out of service and idle; their senders open them.
         nvsentinel: the cluster whose NVSentinel does the repairs that have no command.
+        spare_check, report: the test of spares, and where its result goes.
     """
 
     def __init__(
@@ -46,6 +51,8 @@ class RepairSender:
         ledger: Ledger,
         schedulers: Sequence[Scheduler],
         nvsentinel: KubeApi | None,
+        spare_check: SpareCheck | None = None,
+        report: Report | None = None,
     ) -> None:
         self.name = "repair"
         self.types: tuple[str, ...] = ("node.repair.requested",)
@@ -54,6 +61,8 @@ class RepairSender:
         self._ledger = ledger
         self._schedulers = schedulers
         self._nvsentinel = nvsentinel
+        self._spare_check = spare_check or SpareCheck()
+        self._report = report
 
     async def open(self) -> None:
         if self._nvsentinel is not None:
@@ -90,10 +99,14 @@ class RepairSender:
             result = await run_command(words, self._target.timeout_seconds, row.body)
             if result.failure:
                 raise _failed(f"{order.repair} of {node}: {result.failure}")
-        if not self._target.check:
+        checks = [_words(self._target.check, order)] if self._target.check else []
+        if order.needs_check and self._spare_check.command:
+            checks.append(check_command(self._spare_check, node))
+        if not checks:
             release = outrider_command("release", node)
             return f"{order.repair} of {node} is done: check it, then `{release}`"
-        await self._check(order)
+        for words in checks:
+            await self._check(node, words)
         done = f"{order.repair} of {node} is done, and it passed its check"
         if await self._wait_until_idle(row, node):
             await put_command(self._ledger, "release", node, Origin(who=self.name, reason=done))
@@ -117,17 +130,18 @@ class RepairSender:
                 raise _failed(f"the time for the repair of {node} is over: {why}")
             await asyncio.sleep(self._target.poll_seconds)
 
-    async def _check(self, order: Data) -> None:
-        """Run the check; again as long as the node cannot be reached, for it may be booting."""
-        words = _words(self._target.check, order)
+    async def _check(self, node: str, words: Sequence[str]) -> None:
+        """Run a check; again as long as the node cannot be reached, for it may be booting."""
         end = time.monotonic() + self._target.timeout_seconds
         while True:
             await asyncio.sleep(self._target.poll_seconds)
             result = await run_command(words, self._target.timeout_seconds)
-            if result.failure is None:
-                return
             if result.status not in NOT_YET or time.monotonic() >= end:
-                raise _failed(f"{order.node} failed its check after the repair: {result.failure}")
+                break
+        if self._report is not None:
+            await self._report([result_signal(node, result, "repair")])
+        if result.failure is not None:
+            raise _failed(f"{node} failed its check after the repair: {result.failure}")
 
     async def _hand_over(self, row: OutboxRow, order: Data) -> None:
         """Ask NVSentinel for the repair and wait for its end. A repeat finds the same object."""

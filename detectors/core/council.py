@@ -10,6 +10,8 @@ import msgspec
 
 from detectors.core.incident_store import IncidentLifecycle, IncidentStore
 from detectors.core.job_controller import JobController
+from detectors.core.node_checks import NodeChecks
+from detectors.core.node_service import NodeCheck
 from detectors.core.operator_commands import OperatorCommands
 from detectors.core.outages import STANDING, Outage
 from detectors.core.quorum import Ballot, Quorum, VoteTable
@@ -39,6 +41,7 @@ from outrider.rank_environment import is_earlier_launch
 from outrider.signals import (
     CommandPayload,
     JobPayload,
+    NodeCheckPayload,
     PhasePayload,
     Signal,
     SnapshotPayload,
@@ -57,7 +60,7 @@ UNVOTED_SECONDS = 660.0
 OPERATOR_KINDS = frozenset(get_args(get_type_hints(OperatorEvent)["kind"]))
 #: Version of the stored state. Version 1 had none, and other states of incidents. Version 2 had
 #: neither the outages of jobs nor their newest restarts. Version 3 lacked the states of jobs, their
-#: failure records and the drained nodes.
+#: failure records, the drained nodes and the tests of nodes.
 STATE_VERSION = 4
 
 Event = Vote | WitnessView | ActionResult | Signal | OperatorEvent | SchedulerViews
@@ -75,6 +78,7 @@ class CouncilState(TypedDict):
         starts: job -> its submission and attempt.
         standstills: job -> its `Outage`; `conditions`: its `JobCondition`, unless it trains.
         start_seconds: job -> how long its slowest start took.
+        node_checks: node -> its `NodeCheck`.
     """
 
     incidents: list[Any]
@@ -90,6 +94,7 @@ class CouncilState(TypedDict):
     standstills: NotRequired[dict[str, object]]
     conditions: NotRequired[dict[str, object]]
     start_seconds: NotRequired[dict[str, float]]
+    node_checks: NotRequired[dict[str, object]]
 
 
 class Council:
@@ -121,6 +126,7 @@ class Council:
         self.operator_commands = OperatorCommands(self.store)
         self.lifecycle = IncidentLifecycle(self.quorum, self.vote_table, self.store)
         self.jobs = JobController(self.lifecycle)
+        self.node_checks = NodeChecks(self.store, self.jobs.outages)
         self._sweep_due = float("inf")
         #: Suspicions that the stored state has as outliving their incident, and when that was
         #: checked last (see `VoteTable.outlived`).
@@ -194,7 +200,9 @@ class Council:
             decisions += self._sweep(now)
         if self.store.spares_moved:
             decisions += self.store.retry_with_spares(now)
-        return decisions + self.jobs.advance(now)
+        decisions += self.jobs.advance(now)
+        self.node_checks.advance(now)  # last, so that a spare loses its test when it gets a slot
+        return decisions
 
     def set_fleet(self, fleet: Fleet) -> None:
         """Take other nodes and spares. Incidents that wait for a spare get it at `advance`."""
@@ -360,6 +368,8 @@ class Council:
                     self.store.unsaved |= self.recovery.snapshot_committed(
                         signal.job, int(signal.value)
                     )
+            case NodeCheckPayload():
+                self.node_checks.note_result(signal, payload, now)
             case _ if signal.kind == "maintenance":
                 name = signal.node or signal.job or ""
                 self.recovery.guard.maintenance[name] = signal.value == "on"
@@ -511,6 +521,7 @@ class Council:
             "standstills": msgspec.to_builtins(self.jobs.outages.jobs),
             "conditions": msgspec.to_builtins(self.jobs.conditions),
             "start_seconds": dict(self.jobs.starts.longest_seconds),
+            "node_checks": msgspec.to_builtins(self.recovery.nodes.checks),
             "spares_moved": self.store.spares_moved,
             "starts": {
                 name: (state.launch, state.attempt) for name, state in self.cluster.jobs.items()
@@ -535,6 +546,8 @@ class Council:
         self.jobs.outages.jobs = msgspec.convert(state.get("standstills", {}), dict[str, Outage])
         self.jobs.conditions = msgspec.convert(state.get("conditions", {}), dict[str, JobCondition])
         self.jobs.starts.longest_seconds = dict(state.get("start_seconds", {}))
+        checks = state.get("node_checks", {})
+        self.recovery.nodes.checks = msgspec.convert(checks, dict[str, NodeCheck])
         if version < 2:
             self.store.correct_states()
         if version < 3:

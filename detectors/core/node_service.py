@@ -2,10 +2,28 @@
 
 from collections.abc import Iterable
 
+import msgspec
+
 from detectors.core.action_limits import Safety
 from detectors.core.scheduler_view import SchedulerViews
 from detectors.core.state import ClusterState
 from outrider.incidents import ResultDetail
+from outrider.signals import CheckOccasion
+
+
+class NodeCheck(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """The tests of a node that the site tests while it is idle.
+
+    Attributes:
+        result, result_t: of the last one, on the leader's clock; empty: there was none.
+        order: identifies the test that should be running; empty: none. Nodes with the same order
+            are tested together.
+    """
+
+    result: str = ""
+    result_t: float = 0.0
+    order: str = ""
+    occasion: CheckOccasion = "spare"
 
 
 class Spares:
@@ -62,6 +80,7 @@ class NodeService:
             Ranks on a drained node go on until their attempt ends.
         confirmed_t: such a node -> when a scheduler reported that it has taken it out.
         released_t, released_fence: node -> when and with which fence it was last released.
+        checks: node -> its tests; `detectors.core.node_checks` decides on them.
     """
 
     def __init__(self, cluster: ClusterState, safety: Safety) -> None:
@@ -74,6 +93,7 @@ class NodeService:
         self.confirmed_t: dict[str, float] = {}
         self.released_t: dict[str, float] = {}
         self.released_fence: dict[str, int] = {}
+        self.checks: dict[str, NodeCheck] = {}
 
     def out_of_service(self, nodes: Iterable[str]) -> set[str]:
         """Return those of the nodes on which no rank may start."""
@@ -88,11 +108,20 @@ class NodeService:
 
     def free_spares(self, unfit: set[str]) -> list[str]:
         """Return the site's spares that can take a slot, best first."""
-        return [
+        return self.best_first(
             name
             for name in self.spares.names
             if name not in self.spares.claimed and name not in unfit and self.is_idle(name)
-        ]
+        )
+
+    def best_first(self, spares: Iterable[str]) -> list[str]:
+        """Return spares with those first that have passed their test, and are not in one now."""
+
+        def doubts(node: str) -> tuple[bool, bool]:
+            check = self.checks.get(node)
+            return (True, False) if check is None else (check.result != "passed", bool(check.order))
+
+        return sorted(spares, key=doubts)
 
     def is_idle(self, node: str) -> bool:
         """Return whether a node is still in the fleet, and no job runs on it."""
@@ -118,6 +147,7 @@ class NodeService:
         self.released_t[node] = now
         self.released_fence[node] = fence
         self.confirmed_t.pop(node, None)
+        self.checks.pop(node, None)
         self._safety.unfit_spares.pop(node, None)
         drained_by = self.drained.pop(node, "")
         return self.quarantined.pop(node, drained_by)

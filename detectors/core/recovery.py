@@ -272,6 +272,7 @@ def _restart(state: JobState, plan: RestartPlan) -> PlannedAction:
         resume=Resume(rule=plan.rule),
         replay=plan.replay or msgspec.UNSET,
         placement=plan.placement or msgspec.UNSET,
+        checked=plan.checked or msgspec.UNSET,
     )
     nodes = sorted({item.to for item in plan.replace if item.to})
     return PlannedAction("restart", target, [state.name], nodes)

@@ -37,7 +37,12 @@ class Repairs:
         is_released = fence < recovery.nodes.released_fence.get(node, 0)
         is_culprit = incident.subject.node == node and incident.details.false_alarm is None
         if is_culprit and not is_released and incident.repair in recovery.policy.repairs:
-            target = RepairTarget(node=node, repair=incident.repair, subject=incident.subject)
+            target = RepairTarget(
+                node=node,
+                repair=incident.repair,
+                subject=incident.subject,
+                needs_check=bool(recovery.policy.node_check_seconds) or msgspec.UNSET,
+            )
             repair = WantedRepair(incident=incident.id, fault=incident.fault, target=target)
             self.wanted.setdefault(node, repair)
 

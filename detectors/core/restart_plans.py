@@ -29,12 +29,14 @@ class RestartPlan:
             again without a new one).
         replay: the steps that it runs again, or skips.
         placement: None if the job has no launchers, and leaves only faulty nodes.
+        checked: its spares that the site tests while they wait, and so not at the restart.
     """
 
     replace: tuple[Replace, ...]
     rule: str
     replay: ReplayPlan | None = None
     placement: Placement | None = None
+    checked: tuple[str, ...] = ()
 
 
 def is_commanded(incident: Incident) -> bool:
@@ -149,7 +151,9 @@ class RestartPlanner:
                 if state.described.attempt == state.attempt
                 else 0,
             )
-        return RestartPlan(replace, self._resume_rule(state.name, incident), replay, placement)
+        checked = tuple(sorted(spare for spare in moves.values() if spare in self._nodes.checks))
+        rule = self._resume_rule(state.name, incident)
+        return RestartPlan(replace, rule, replay, placement, checked)
 
     def _moves(
         self,
@@ -168,7 +172,7 @@ class RestartPlanner:
         ordered = {move.from_: move.to for move in moved if move.from_ in state.node_ranks}
         leaving = sorted((unusable | suspects) & state.node_ranks.keys())
         nodes = dict.fromkeys([*ordered, *leaving])
-        own = [name for name in state.job.spares if name not in unusable]
+        own = self._nodes.best_first(name for name in state.job.spares if name not in unusable)
         shared = {} if own else {node: taken[node] for node in nodes if node in taken}
         of_site = [*self._left_over(incident), *self._nodes.free_spares(unusable)]
         spares = [

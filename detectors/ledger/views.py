@@ -10,6 +10,7 @@ from typing import Any, Final, TypeVar
 import msgspec
 from msgspec import UNSET, UnsetType
 
+from detectors.core.node_service import NodeCheck
 from detectors.core.recovery import NewestRestart
 from outrider.coverage import Coverage
 from outrider.incidents import (
@@ -358,6 +359,7 @@ class CouncilView(msgspec.Struct):
     recovery: _Recovery = msgspec.field(default_factory=_Recovery)
     standstills: dict[str, _StandingJob] = {}
     conditions: dict[str, JobCondition] = {}
+    node_checks: dict[str, NodeCheck] = {}
     version: int = 1
 
     @property

@@ -33,7 +33,7 @@ INFINITY: Final = float("inf")
 #: Seconds that a peer takes to answer a probe: two rounds of a quarter second and the way.
 PROBE_SECONDS: Final = 0.5
 #: Kinds of signals that the council receives besides votes.
-COUNCIL_KINDS: Final = frozenset({"job", "phase", "snapshot", "maintenance"})
+COUNCIL_KINDS: Final = frozenset({"job", "phase", "snapshot", "maintenance", "node_check"})
 
 #: A signal with the witnesses that receive it (None: all).
 Delivery = tuple[Signal, frozenset[str] | None]

@@ -91,7 +91,7 @@ POISON_MAX = 1_000
 #: Signals kept for the next leader; a job has one snapshot under each fence.
 RECENT_MAX = 10_000
 #: Kinds of signals that the council needs besides votes and jobs, which it reads from the ledger.
-COUNCIL_KINDS: Final = frozenset({"snapshot", "phase"})
+COUNCIL_KINDS: Final = frozenset({"snapshot", "phase", "node_check"})
 
 
 class CouncilLike(Protocol):
@@ -677,6 +677,8 @@ def _council_key(signal: Signal) -> str | None:
     data = signal.data
     if signal.kind == "phase":
         return f"phase {id(signal)}"  # each rank has its own
+    if signal.kind == "node_check":
+        return f"node_check {signal.node}" if signal.source == "site" else None
     if data.get("state") not in ("committed", "skipped"):
         return None
     return f"{signal.job!r} {signal.value} {data['state']} {data.get('fence')}"

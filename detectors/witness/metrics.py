@@ -200,6 +200,10 @@ def fleet_state(
     for state in STATES:
         yield "outrider_nodes", (state,), float(counts[state])
     yield "outrider_spares_free", (), float(len(states.free_spares()))
+    checks = council.node_checks.values()
+    results = Counter("running" if check.order else check.result or "due" for check in checks)
+    for result in ("due", "running", "passed", "failed", "unknown"):
+        yield "outrider_checked_nodes", (result,), float(results[result])
     guard = council.recovery.guard
     yield "outrider_brake", ("mass",), float((guard.hold_until or 0.0) > now)
     yield "outrider_brake", ("blind",), float(guard.blind)

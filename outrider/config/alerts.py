@@ -40,12 +40,14 @@ class Redaction(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
 
 
 class SpareCheck(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """A command that checks a spare right before a restart uses it."""
+    """A command that checks a spare: at a restart, or by `[policy] node_check_seconds`."""
 
-    #: Program and arguments, with `{node}` and `{job}` replaced. It runs without a shell. Exit
-    #: status 0: the spare is used; otherwise another spare is chosen. Empty: no check.
+    #: Program and arguments, with `{node}`, `{nodes}` (a host list of those that are tested
+    #: together) and `{job}` (at a restart) replaced. It runs without a shell. Exit status 0: the
+    #: spare is used; otherwise another spare is chosen. Empty: no check.
     command: tuple[str, ...] = ()
-    #: Seconds after which a check that has not finished counts as failed.
+    #: Seconds after which a check that has not finished counts as failed at a restart, and
+    #: otherwise has no verdict.
     timeout_seconds: float = 20.0
 
 
@@ -126,7 +128,7 @@ class AlertsConfig(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True
     #: Seconds between two readings of what other tools report of nodes in Slurm and Kubernetes.
     #: Range: 1 to 300; 0: they are not read.
     node_reports_seconds: float = 60.0
-    #: Check of a spare before a restart uses it.
+    #: Check of spares.
     spare_check: SpareCheck = SpareCheck()
     #: Seconds between checks of the outbox for new messages. A shorter interval delivers sooner and
     #: costs one query each. Range: 0.01 to 10.

@@ -136,6 +136,10 @@ class PolicySection(DetectionSection, frozen=True, kw_only=True, forbid_unknown_
     repairs: tuple[Literal["reset_gpu", "reboot_node"], ...] = ()
     #: Seconds for which an ordered repair waits until its node is idle.
     repair_deadline_seconds: float = 86400.0
+    #: Seconds after which a waiting spare is tested again with `[alerts.spare_check]`, in mode
+    #: `act`. A restart then does not wait for that command, and it also runs on repaired nodes and
+    #: on those of a job in a crash loop (`check-nodes.md`). 0: it runs only at a restart.
+    node_check_seconds: float = 0.0
     #: Whether a job with a NaN or a lasting spike runs those steps again, to show whether a GPU or
     #: the data is the cause. Agents need this key too. `verdict.md` describes it.
     verdict_by_replay: bool = False

@@ -11,7 +11,7 @@ from alerts.registry import make_senders
 from alerts.sender import Attempt
 from detectors.ledger.protocol import Control, Origin, encode_body
 from drills.harness.deliveries import Leader, row, until
-from outrider.config.alerts import AlertsConfig
+from outrider.config.alerts import AlertsConfig, SpareCheck
 from outrider.config.targets import NodeRepairTarget
 
 SUBJECT = {"node": "n2", "pci": "0000:3b:00"}
@@ -51,6 +51,33 @@ async def test_only_a_node_that_passed_its_check_is_released(
     assert (await repair(leader, then=then, check=check)).outcome == outcome
     assert Path("resets").read_text() == "n2 0000:3b:00.0\n"
     assert any(one.kind == "release" for one in await leader.ledger.controls()) is released
+
+
+@pytest.mark.parametrize(
+    ("needs_check", "test", "results", "released"),
+    [
+        (True, "true", ["passed", "passed"], True),
+        (True, "false", ["passed", "failed"], False),
+        (False, "false", ["passed"], True),
+    ],
+)
+async def test_a_repaired_node_must_also_pass_the_test_of_spares_if_the_order_says_so(
+    leader: Leader, needs_check: bool, test: str, results: list[str], released: bool
+) -> None:
+    sent: list[Any] = []
+
+    async def report(signals: Any) -> bool:
+        sent.extend(signal.value for signal in signals)
+        return True
+
+    target = NodeRepairTarget(reset_gpu=("true",), check=("true",), poll_seconds=0.01)
+    settings = AlertsConfig(repair=target, spare_check=SpareCheck(command=(test,)))
+    (sender,) = make_senders(settings, leader.ledger, "site", report=report)
+    await sender.send(
+        row("r", ORDER.type, node="n2", repair="reset_gpu", needs_check=needs_check), 0.0
+    )
+    assert sent == results
+    assert any(entry.kind == "release" for entry in await leader.ledger.controls()) is released
 
 
 async def test_the_next_deliverer_does_not_repeat_the_repair(leader: Leader) -> None:

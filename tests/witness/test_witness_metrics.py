@@ -5,6 +5,7 @@ import pytest
 from witness_doubles import FLEET, record
 
 from detectors.core.council import Council
+from detectors.core.node_service import NodeCheck
 from detectors.ledger.views import read_leader_state
 from detectors.witness.metrics import DecisionCounts, fleet_state, open_incidents, refusal_code
 from detectors.witness.node_states import NodeStates
@@ -65,6 +66,17 @@ def state_of(council, records, heard=("n1", "n2", "n3"), busy=()):
 def test_a_working_node_with_a_fault_is_not_lost() -> None:
     found = state_of(Council(FLEET, Policy(), ("w1",)), {"a": record(response="page")})
     assert (found["outrider_nodes", ("lost",)], found["outrider_nodes", ("fault",)]) == (0, 1)
+
+
+def test_tested_nodes_are_counted_by_their_newest_result() -> None:
+    council = Council(FLEET, Policy(), ("w1",))
+    council.recovery.nodes.checks = {
+        "n2": NodeCheck(result="failed"),
+        "n3": NodeCheck(result="passed", order="a"),
+    }
+    found = state_of(council, {})
+    results = ("failed", "running", "passed")
+    assert [found["outrider_checked_nodes", (result,)] for result in results] == [1, 1, 0]
 
 
 def test_a_spare_that_is_silent_busy_or_unfit_is_not_free() -> None:
