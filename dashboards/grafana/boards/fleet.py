@@ -233,9 +233,16 @@ def _offenders(dashboard: Board) -> None:
     day = f"sum by (event) (fault_event:outrider_incidents:increase1d{{{SITE}}})"
     about = "State changes of incidents in a day. False alarms should be near zero."
     dashboard.charts(8, 8, Chart("Incidents in a day", about, {"{{event}}": day}))
+    tested = f"sum by (result) (max by (site, result) (outrider_checked_nodes{{{SITE}}}))"
     dashboard.charts(
-        12,
         8,
+        8,
+        Chart(
+            "Tests of idle nodes",
+            "Nodes by their newest test. All are 0 without `[policy] node_check_seconds`.",
+            {"{{result}}": tested},
+            stacked=True,
+        ),
         Chart(
             "GPU utilisation",
             "Mean share of time in which a GPU runs a kernel. A hung collective also shows 100 %.",
