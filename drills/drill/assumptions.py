@@ -13,8 +13,9 @@ import msgspec
 
 from collectors.nvml import GpuLostError, NoDriverError, NvmlReader
 from drills.accelerator import DEVICE_TYPE
-from drills.harness.processes import JOB_UP_SECONDS, DrillError, end, start, until
-from drills.job.findings import ASSUMPTIONS, PROBE_SECONDS, Finding, read_finding
+from drills.harness.processes import JOB_UP_SECONDS, OUTRIDER, DrillError, end, start, until
+from drills.job.findings import ASSUMPTIONS, PROBE_SECONDS, Finding, read_finding, write_finding
+from outrider.system.site_commands import run_command
 
 
 class Assumption(msgspec.Struct, frozen=True):
@@ -51,6 +52,7 @@ async def check_assumptions(
             await until(lambda: probes.returncode is not None, "the probes did not end", seconds)
     finally:
         await end(probes)
+    write_finding(folder, "check-nodes", await check_node(device))
     found = {name: read_finding(folder, name) for name in ASSUMPTIONS}
     if device == DEVICE_TYPE:
         found["one-connection"] = Finding("does not apply", "its streams never share a queue")
@@ -59,6 +61,19 @@ async def check_assumptions(
     elif found["uuid"].verdict == "holds":
         found["uuid"], found["nvlink"] = ask_nvml(found["uuid"].text)
     return [Assumption(name, device, finding) for name, finding in found.items()]
+
+
+async def check_node(device: str) -> Finding:
+    """Run `outrider check-nodes` on two devices. The times of simulated ones are not judged."""
+    words = [*OUTRIDER, "check-nodes"]
+    if device == DEVICE_TYPE:
+        words = [sys.executable, "-m", "drills.harness.checked_node", "--simulated", "--"]
+        words.append("--min-gpu-speed=0")
+    seconds = JOB_UP_SECONDS + PROBE_SECONDS
+    done = await run_command([*words, "--gpus=2", "--nnodes=1"], seconds)
+    if done.status == 1:  # the last line is only the list to exclude
+        return Finding("fails", "run `outrider check-nodes --gpus 2` to see what is wrong")
+    return Finding("unknown" if done.failure else "holds", done.failure or done.output)
 
 
 def ask_nvml(uuid: str, library: str = "") -> tuple[Finding, Finding]:

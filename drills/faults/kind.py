@@ -34,6 +34,7 @@ class FaultKind:
         needs_disk: the snapshots must be on a file system of their own.
         needs_early_loss: the script must report its loss before the optimizer's step.
         needs_replays: the site's policy must allow a verdict by replay.
+        needs_node_checks: the site must test its waiting spares.
         lost_steps_max: finished steps that may run again; None: all of a spike, however long it
             seemed to heal.
         by_transport_error: the ranks' errors confirm it; with NCCL only the hard limit does.
@@ -52,9 +53,15 @@ class FaultKind:
     needs_disk: bool = False
     needs_early_loss: bool = False
     needs_replays: bool = False
+    needs_node_checks: bool = False
     lost_steps_max: int | None = 1
     by_transport_error: bool = False
     needs: str = ""
+
+    @property
+    def needs_own_site(self) -> bool:
+        """Whether it changes the site's policy, so that it is played only if it is asked for."""
+        return self.needs_replays or self.needs_node_checks
 
 
 #: In the order of imports; `drills.faults.KINDS` has a fixed one.
@@ -74,6 +81,7 @@ def kind(
     needs_disk: bool = False,
     needs_early_loss: bool = False,
     needs_replays: bool = False,
+    needs_node_checks: bool = False,
     lost_steps_max: int | None = 1,
     by_transport_error: bool = False,
     needs: str = "",
@@ -96,6 +104,7 @@ def kind(
             by_transport_error=by_transport_error,
             needs_early_loss=needs_early_loss,
             needs_replays=needs_replays,
+            needs_node_checks=needs_node_checks,
             lost_steps_max=lost_steps_max,
             needs=needs,
         )

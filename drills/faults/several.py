@@ -6,8 +6,9 @@ import time
 
 from drills.faults.gpus import xid_79
 from drills.faults.kind import any_rank, kill, kind, mid_step
-from drills.harness.processes import until
+from drills.harness.processes import DrillError, until
 from drills.harness.training.campaign_cluster import CampaignCluster
+from drills.harness.training.site import JOB
 
 
 @kind(
@@ -126,4 +127,31 @@ async def clock_step(c: CampaignCluster, chance: random.Random) -> float:
     finally:
         for clock in steps:
             clock.set_offset(0.0)
+    return now
+
+
+@kind(
+    "several",
+    "the next spare computes wrongly without any error, and later a GPU falls off the bus",
+    faults=("gpu.fallen_off_bus",),
+    also=("node.check_failed",),
+    restarts=(1, 1),
+    limit_seconds=5.0,
+    needs_node_checks=True,
+)
+async def bad_spare(c: CampaignCluster, chance: random.Random) -> float:
+    status = await c.status()
+    if status is None or not status.jobs[JOB].spares:
+        raise DrillError("the job has no spare")
+    spare = status.jobs[JOB].spares[0]
+    before = c.attempt
+    c.site.hidden_fault(spare).write_text("wrong-result")
+    try:
+        await until(lambda: spare in c.scheduler.quarantined, f"{spare} is not found", 120.0)
+        now = await xid_79(c, chance)
+        await until(lambda: c.has_started_after(before), "the job does not restart")
+    finally:
+        c.site.hidden_fault(spare).unlink()
+    if spare in c.job_nodes:
+        raise DrillError(f"{spare} has failed its test, and has got ranks")
     return now

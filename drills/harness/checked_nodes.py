@@ -85,7 +85,7 @@ def _be_node(parent: int, fault: str | None, options: list[str]) -> NoReturn:
         unshare_network()
         os.kill(os.getpid(), signal.SIGSTOP)  # until all nodes have their links
         os.environ["GLOO_SOCKET_IFNAME"] = "eth0"
-        _plant(fault)
+        plant(fault)
         main(["check-nodes", *options])
     except SystemExit as end:
         status = int(end.code or 0)
@@ -97,7 +97,7 @@ def _be_node(parent: int, fault: str | None, options: list[str]) -> NoReturn:
         os._exit(status)
 
 
-def _plant(fault: str | None) -> None:
+def plant(fault: str | None) -> None:
     """Change this node's torch, below the check."""
     multiply = torch.mm
     node_pid = os.getpid()

@@ -19,6 +19,7 @@ ASSUMPTIONS: Final = {
     "capture": "the SDK's threads do not spoil the capture of a graph",
     "uuid": "torch and NVML give a GPU the same UUID",
     "nvlink": "NVML gives the error counters of NVLink that the agent reads",
+    "check-nodes": "two healthy GPUs pass `outrider check-nodes`",
 }
 #: Longest time of one probe.
 PROBE_SECONDS: Final = 120.0

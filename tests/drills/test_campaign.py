@@ -45,7 +45,7 @@ def test_draws_every_kind_before_one_comes_again() -> None:
 
 def test_kinds_that_need_replays_are_played_only_by_name() -> None:
     chosen = functools.partial(choose_kinds, network=Loopback(), disk=False, job=JobOptions())
-    assert not any(KINDS[name].needs_replays for name in chosen(()))
+    assert not any(KINDS[name].needs_own_site for name in chosen(()))
     assert chosen(("corrupted-step,bad-batch",)) == ["corrupted-step", "bad-batch"]
     with pytest.raises(InputError, match="nan-loss a site without"):
         chosen(("bad-batch,nan-loss",))

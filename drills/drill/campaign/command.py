@@ -305,7 +305,7 @@ def choose_kinds(
     """Return the kinds to draw from.
 
     Args:
-        names: those that were asked for; none: all that are possible here without replays.
+        names: those that were asked for; none: all that are possible here on the usual site.
         disk: whether the snapshots have a file system of their own.
 
     Raises:
@@ -321,14 +321,14 @@ def choose_kinds(
             raise InputError(f"{name} needs {missing}", key="--fault")
         if in_pods and name in NOT_IN_PODS:
             raise InputError(f"{name} needs {NOT_IN_PODS[name]}: not in pods", key="--fault")
-        if KINDS[name].needs_replays and (in_pods or slurm):
+        if KINDS[name].needs_own_site and (in_pods or slurm):
             raise InputError(f"{name} needs the drill's own scheduler", key="--fault")
         if KINDS[name].needs_replays and "nan-loss" in wanted:
             raise InputError(f"{name} needs replays, and nan-loss a site without", key="--fault")
     return wanted or [
         name
         for name, kind in KINDS.items()
-        if not (kind.needs_replays or _missing(kind, network, disk, job))
+        if not (kind.needs_own_site or _missing(kind, network, disk, job))
         and not (in_pods and name in NOT_IN_PODS)
     ]
 
@@ -390,6 +390,7 @@ async def run_campaign(
             settings.kinds, network, disk is not None, settings.job, in_pods=in_pods, slurm=slurm
         )
         site.replays = any(KINDS[name].needs_replays for name in kinds)
+        site.checks_nodes = any(KINDS[name].needs_node_checks for name in kinds)
         plan = _Plan(
             settings.count,
             settings.seed,
@@ -399,7 +400,7 @@ async def run_campaign(
             in_pods,
         )
         _check_plan(folder / "plan.json", plan, settings.resume)
-        usual = [name for name, kind in KINDS.items() if not kind.needs_replays]
+        usual = [name for name, kind in KINDS.items() if not kind.needs_own_site]
         if left_out := [name for name in usual if name not in kinds and not settings.kinds]:
             log(f"not possible on this machine or with this job: {', '.join(left_out)}")
         outcomes = await _play(site, disk, plan, log)

@@ -1,5 +1,7 @@
 """The site of a campaign: six nodes with emulated devices, read by real collectors."""
 
+import json
+import sys
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
@@ -16,6 +18,8 @@ NODES: Final = ("n1", "n2", "n3", "n4", "n5", "n6")
 SLURM_NODES: Final = (*NODES, "n7", "n8")
 #: Seconds without a finished step after which the job is restarted.
 HANG_SECONDS: Final = 5.0
+#: Seconds after which a waiting spare is tested again, where spares are tested.
+NODE_CHECK_SECONDS: Final = 15.0
 
 
 @dataclass
@@ -27,6 +31,8 @@ class CampaignSite(Site):
     slurm: bool = False
     #: Whether a spoiled loss gets a verdict by replay.
     replays: bool = False
+    #: Whether waiting spares are tested.
+    checks_nodes: bool = False
 
     def _port_names(self) -> list[str]:
         return [*super()._port_names(), "prometheus", "alertmanager", "pager"]
@@ -63,6 +69,10 @@ class CampaignSite(Site):
     def write_kernel_log(self, node: str, text: str) -> None:
         """Append a message to a node's kernel log."""
         KernelLog(self.kernel_log(node)).write(text)
+
+    def hidden_fault(self, node: str) -> Path:
+        """Return the file that names a fault of a node which only its test shows."""
+        return self.folder / "nodes" / node / "hidden-fault"
 
     def power_folder(self) -> Path:
         """Return the folder with a file for each node that says whether it has power."""
@@ -119,7 +129,16 @@ collectors = {{ kmsg = true, processes = true, storage = true }}
 root = "{self.snapshots()}"
 
 {rules}
+{self._spare_check() if self.checks_nodes else ""}
 {slurm if self.slurm else ""}"""
+
+    def _spare_check(self) -> str:
+        command = [
+            *(sys.executable, "-m", "drills.harness.checked_node"),
+            *(f"--fault-file={self.hidden_fault('{node}')}", "--"),
+            *("--for-site", "--cpu", "--node={node}"),
+        ]
+        return f"[alerts.spare_check]\ncommand = {json.dumps(command)}\ntimeout_seconds = 120.0\n"
 
     def rules(self, *, power: str, secret: str, restarts: bool) -> str:
         """Return the tables that say what the site does after a fault, wherever it runs.
@@ -147,6 +166,7 @@ lemon_count = 0
 node_failure_seconds = 0.0
 brake_nodes = 100
 verdict_by_replay = {str(self.replays).lower()}
+node_check_seconds = {NODE_CHECK_SECONDS if self.checks_nodes else 0.0}
 
 [policy.jobs.{JOB}]
 hang_seconds = {self.hung_after_seconds}
