@@ -4,11 +4,10 @@ A test that passes clears both nodes. A node is bad if it never passed, failed a
 at least once with a partner that is cleared. A failure that no culprit explains stays undecided,
 unless it was only slow and both nodes were fast with others.
 
-While slow pairs are tested again, two cleared nodes run beside them as a control. A pair that is
-slow, but not much slower than the control, proves nothing: other load has slowed both.
+While suspects are tested again, two cleared nodes run beside them as a control. If the control is
+slow or fails, other load may be the cause, and a pair that does not do much worse proves nothing.
 """
 
-import math
 from collections import defaultdict
 from collections.abc import Mapping, Sequence, Set
 from typing import Final, NamedTuple
@@ -66,19 +65,17 @@ class Rail:
         pairs = choose_pairs(suspects, references, partners, self._switches)
         busy = {node for pair in pairs for node in pair}
         free = [node for node in references if node not in busy]
-        was_slow = any(self._is_slow(outcome) for _, outcome in trials)
-        self._control = (free[0], free[-1]) if pairs and was_slow and len(free) > 1 else None
+        has_failures = not all(self._is_good(outcome) for _, outcome in trials)
+        self._control = (free[0], free[-1]) if pairs and has_failures and len(free) > 1 else None
         return [*pairs, self._control] if self._control else pairs
 
     def add_round(self, outcomes: Mapping[Pair, Outcome]) -> None:
         """Record the tests of a round."""
         control = outcomes.get(self._control) if self._control else None
-        is_disturbed = control is not None and self._is_slow(control)
-        least = control.speed * self._speed_share_min if control and is_disturbed else math.inf
         self._trials += [
             _Trial(pair, outcome)
             for pair, outcome in outcomes.items()
-            if not self._is_slow(outcome) or outcome.speed < least
+            if control is None or pair == self._control or self._counts(outcome, control)
         ]
         speeds = sorted(outcome.speed for _, outcome in self._trials if not outcome.failure)
         # Later rounds have the fabric to themselves, so they must not raise the standard. It is the
@@ -166,8 +163,11 @@ class Rail:
     def _passed(self, trials: Sequence[_Trial]) -> set[str]:
         return {node for pair, outcome in trials if self._is_good(outcome) for node in pair}
 
-    def _is_slow(self, outcome: Outcome) -> bool:
-        return not outcome.failure and not self._is_good(outcome)
+    def _counts(self, outcome: Outcome, control: Outcome) -> bool:
+        """Return whether an outcome says something about its pair, given that of the control."""
+        if self._is_good(outcome) or self._is_good(control):
+            return True
+        return not control.failure and outcome.speed < control.speed * self._speed_share_min
 
     def _is_good(self, outcome: Outcome) -> bool:
         least = (self.peer_speed or 0.0) * self._speed_share_min

@@ -18,6 +18,8 @@ from outrider.check_nodes.records import Inventory, Outcome, Reduce
 #: fastest counts, because other load only ever adds time.
 BATCH_RUNS: Final = 10
 BATCHES_MAX: Final = 20
+#: Runs in the first batch of a collective, which must end in time also on a slow link.
+FIRST_RUNS: Final = 3
 MEASURE_SECONDS: Final = 2.0
 _RDMA_DEVICES: Final = Path("/sys/class/infiniband")
 _DRIVER_VERSIONS: Final = (Path("/sys/module/nvidia/version"), Path("/sys/module/amdgpu/version"))
@@ -144,8 +146,8 @@ def reduce(work: Reduce, meeting: tuple[str, int], on_cpu: bool, timeout_seconds
         return (values == (pattern + run) * (work.ranks * (work.ranks + 1) // 2)).all()
 
     is_right = True
-    for _ in range(BATCHES_MAX):
-        is_right &= bool(torch.stack([sums_rightly(run) for run in range(BATCH_RUNS)]).all().item())
+    for runs in (FIRST_RUNS, *[BATCH_RUNS] * (BATCHES_MAX - 1)):
+        is_right &= bool(torch.stack([sums_rightly(run) for run in range(runs)]).all().item())
         ranks_out_of_time = torch.tensor([float(timer.is_over())]).to(device)
         dist.all_reduce(ranks_out_of_time)
         if ranks_out_of_time.item():

@@ -155,6 +155,15 @@ def test_load_that_begins_after_the_first_round_gets_no_healthy_node_blamed(faul
     assert mentioned >= {"n0", *excluded}, "a disturbed round clears nobody"
 
 
+def test_time_outs_that_the_control_has_as_well_get_no_node_blamed():
+    def load(*pair):
+        return None if cluster.steps[-1].title.startswith("round 1") and "n0" not in pair else DEAD
+
+    cluster = SimulatedNodes(names(16), gpus=1, pair_fault=load)
+    verdict = cluster.check()
+    assert not verdict.has_passed and verdict.excluded == []
+
+
 def test_a_failure_of_all_nodes_blames_none():
     with pytest.raises(OutriderError, match="no node can be tested; n0: matrix product on GPU 1"):
         SimulatedNodes(names(4), dict.fromkeys(names(4), "wrong-result")).check()
