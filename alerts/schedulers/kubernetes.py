@@ -388,6 +388,10 @@ class KubernetesScheduler:
         job = order_job(order)
         if pods:
             chain = await self._owners.chain(pods[0])
+            references = pods[0]["metadata"].get("ownerReferences") or ()
+            if not chain and any(reference.get("controller") for reference in references):
+                # A pod on a lost node outlives its deleted owner.
+                return Done(status="job_over", note=f"{job} was deleted")
             if not chain:
                 reason = f"the pods of {job} have no owner that would start them again"
                 raise SchedulerError(reason, "not_supported", again=False)

@@ -22,6 +22,7 @@ from detectors.core.job_states import (
 from detectors.core.node_suspects import NodeSuspects
 from detectors.core.outages import STOP_FAULTS, Outages
 from detectors.core.recovery import NewestRestart
+from detectors.core.restart_plans import is_commanded
 from detectors.core.start_times import StartTimes
 from detectors.core.state import JobState
 from outrider.catalogue import FAULTS
@@ -166,6 +167,8 @@ class JobController:
         is_own = incident.fault.startswith("job.") or is_exit(incident)
         if state is None or not is_own or incident.jobs.get(state.name) != state.attempt:
             return
+        if is_commanded(incident):
+            self.outages.want_back(state)
         self.suspects.note_failure(incident, state, now)
         if is_exit(incident):  # also if only the job's launchers restart it
             self._recovery.count_failure(state, now)

@@ -120,6 +120,13 @@ class Outages:
         self._store.unsaved = True
         return decisions
 
+    def want_back(self, state: JobState) -> None:
+        """Undo `give_up`: an operator has asked for a restart."""
+        if self.is_given_up(state):
+            del self.jobs[state.name]
+            state.is_inactive = False
+            self._store.unsaved = True
+
     def dismissed(self, incident: Incident, now: float) -> list[Decision]:
         """Handle a false alarm: one of `job.standing` gives up a job that has no ranks left."""
         job = str(incident.subject.job)

@@ -117,7 +117,10 @@ class FailureRecord(msgspec.Struct, kw_only=True, omit_defaults=True):
                 )
                 return True
             if earlier is not None:  # the spare was lost for another reason
-                self.relocation = msgspec.structs.replace(earlier, to=spare)
+                # A failure on a suspect that the ranks return to has not followed them.
+                left = tuple(name for name in left_before if name != spare)
+                moved = msgspec.structs.replace(earlier, left=left, to=spare)
+                self.relocation = moved if left else None
         return False
 
     def stayed_behind(self, trained_seconds: float) -> Relocation | None:

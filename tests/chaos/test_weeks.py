@@ -37,6 +37,9 @@ FOUND = {
     465: "an operator's restart kept a job off a node after that was released",
     605: "a node whose ranks had started was blamed for a rank that was killed on another",
     743: "a launcher that connected to a new coordinator during a drain killed its ranks unsaved",
+    791: "a pod that outlived its deleted job on a lost node was paged as an outage",
+    822: "a job that was given up did not wait for a node after an operator's restart",
+    890: "a failure on a suspect that the ranks had returned to was blamed on the program",
     2135: "an attempt that hung before its first step was noticed only after half an hour",
 }
 
