@@ -15,7 +15,13 @@ from msgspec import UNSET, UnsetType
 from msgspec.structs import asdict
 
 from detectors.ledger.protocol import LedgerError, StoredIncident
-from detectors.ledger.views import CouncilView, IncidentView, SiteStatus, read_leader_state
+from detectors.ledger.views import (
+    ApprovalView,
+    CouncilView,
+    IncidentView,
+    SiteStatus,
+    read_leader_state,
+)
 from detectors.witness.api.server import Pages, Refusal
 from detectors.witness.api.teams import WHOLE_SITE, JobScope
 from detectors.witness.node_states import NodeStates
@@ -85,6 +91,14 @@ class IncidentSummary(msgspec.Struct, frozen=True, kw_only=True):
 _summary_decoder = msgspec.json.Decoder(IncidentSummary)
 
 
+class _Approval(msgspec.Struct, frozen=True):
+    incident: str
+    approval: ApprovalView | None = None
+
+
+_approval_decoder = msgspec.json.Decoder(_Approval)
+
+
 def incident_summary(incident: StoredIncident) -> IncidentSummary:
     """Return the fields of an incident that lists show."""
     return _summary_decoder.decode(incident.json)
@@ -115,9 +129,14 @@ class Holds(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class ConsoleStatus(SiteStatus, frozen=True, kw_only=True):
-    """The status of the site, with the fencing number and what holds actions back."""
+    """The status of the site, with the fencing number and what holds actions back.
+
+    Attributes:
+        waiting: incident -> its actions that wait for approval, with their deadline and default.
+    """
 
     fence: int
+    waiting: dict[str, ApprovalView] = msgspec.field(default_factory=dict)
     quarantined: list[str]
     blind: bool
     hold_s: float
@@ -148,7 +167,16 @@ class Update(msgspec.Struct, frozen=True, kw_only=True):
             for one in self.incidents or ()
             if scope.is_touched_by(msgspec.Raw(msgspec.json.encode(one)))
         ]
-        status = UNSET if self.status is UNSET else scope.of_status(self.status)
+        status: ConsoleStatus | UnsetType = UNSET
+        if self.status is not UNSET:
+            waiting = {
+                incident: approval
+                for incident, approval in self.status.waiting.items()
+                if any(
+                    scope.has_job(action.partition(" of job ")[2]) for action in approval.actions
+                )
+            }
+            status = msgspec.structs.replace(scope.of_status(self.status), waiting=waiting)
         return msgspec.structs.replace(self, incidents=own, status=status)
 
 
@@ -247,8 +275,11 @@ class Feed:
         incidents = self._with_open(await ledger.incidents(limit))
         state = await ledger.leader_state()
         leader = read_leader_state(state.council)
+        site = await self._pages.status()
+        listed = map(_approval_decoder.decode, site.open or ())
         status = ConsoleStatus(
-            **asdict(msgspec.structs.replace(await self._pages.status(), open=UNSET)),
+            **asdict(msgspec.structs.replace(site, open=UNSET)),
+            waiting={found.incident: found.approval for found in listed if found.approval},
             **asdict(holds(leader, ledger.clock.monotonic())),
             fence=state.fence,
         )

@@ -14,6 +14,7 @@ h1 { font-size: 1.4rem; } h2 { font-size: 1.05rem; margin: 1.6rem 0 .4rem; }
 dl { display: flex; flex-wrap: wrap; gap: .6rem 2rem; } dd { margin: 0; font-weight: 600; }
 dt, th, .note { color: #55606e; } table { border-collapse: collapse; width: 100%; }
 th, td { text-align: left; padding: .25rem .8rem .25rem 0; border-bottom: 1px solid #d5dbe3; }
+td { overflow-wrap: anywhere; }
 svg { width: 100%; font-size: 13px; } text { fill: #16202c; }
 .trained { fill: #5fa67c; } .lost { fill: #c4262e; } .other { fill: #8b95a3; }
 """

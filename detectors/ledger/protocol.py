@@ -314,7 +314,7 @@ class Origin(msgspec.Struct, frozen=True, kw_only=True):
 
     Attributes:
         what: of maintenance: `node` or `job`.
-        wall: ISO time, of a disabled target.
+        wall: ISO time, of a disabled target or a pause.
         generation: of a revocation: the newest credential that is refused.
         nodes: of a job that is being moved: the spares that take its slots; of the command `move`:
             the node to leave.

@@ -241,12 +241,21 @@ class OutOfService(msgspec.Struct, frozen=True, kw_only=True):
     repair: str = ""
 
 
+class PauseView(msgspec.Struct, frozen=True, kw_only=True):
+    """Who has paused all actions, and why. `wall`: ISO time; empty: unknown."""
+
+    who: str = ""
+    reason: str = ""
+    wall: str = ""
+
+
 class StatusView(msgspec.Struct, frozen=True, kw_only=True):
     """The answer of `/v1/status`. `coverage` None: the witness is older, and does not know it."""
 
     site: str = ""
     mode: str = ""
     paused: bool = False
+    pause: PauseView | None = None
     witnesses: dict[str, WitnessStatus] = {}
     leader: str | None = None
     deliverer: bool = False
@@ -294,6 +303,7 @@ class SiteStatus(msgspec.Struct, frozen=True, kw_only=True):
     incidents: dict[str, int] = {}
     open: list[msgspec.Raw] | UnsetType = UNSET
     paused: bool = False
+    pause: PauseView | None = None
     maintenance: list[str] = []
     out_of_service: dict[str, OutOfService] = {}
     heartbeats: int = 0

@@ -57,6 +57,10 @@ def print_status(status: StatusView) -> None:
     mode = Text(status.mode, style="bold green" if status.mode == "act" else "bold yellow")
     paused = "- PAUSED" if status.paused else ""
     console.print("site", Text(status.site, style="bold"), "in mode", mode, paused)
+    if (pause := status.pause) is not None:
+        since = f" since {_short_time(pause.wall)} UTC" if pause.wall else ""
+        why = f": {pause.reason}" if pause.reason else ""
+        console.print(Text(plain(f"paused by {pause.who or 'an operator'}{since}{why}")))
     if status.jobs:
         console.print(_training_text(Training.of(status.jobs.values())))
     witnesses = Table("witness", "up", "leader", box=None)

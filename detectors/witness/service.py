@@ -595,6 +595,7 @@ class Witness:
                 for one in still_open[:STATUS_INCIDENTS_MAX]
             ],
             paused=any(control.kind == "pause" for control in controls),
+            pause=operators.pause_of(controls),
             maintenance=[control.key for control in controls if control.kind == "maintenance"],
             out_of_service=_out_of_service(council, incidents),
             heartbeats=self.receiver.received if self.receiver else 0,

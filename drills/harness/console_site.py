@@ -20,7 +20,13 @@ from dashboards.console.pages import StaticFiles, add_console
 from detectors.ledger.incident_record import iso
 from detectors.ledger.protocol import AuditRecord, Commit, Control, IncidentWrite
 from detectors.ledger.sqlite import SqliteLedger
-from detectors.ledger.views import SiteStatus, Training, WitnessStatus, read_leader_state
+from detectors.ledger.views import (
+    OutOfService,
+    SiteStatus,
+    Training,
+    WitnessStatus,
+    read_leader_state,
+)
 from detectors.witness.api import operators, reports
 from detectors.witness.api.server import Access, Pages, Role, serve
 from detectors.witness.metrics import Histograms, Metrics
@@ -244,6 +250,15 @@ class ConsoleSite:
                 training=Training.of(jobs.values()),
                 incidents={},
                 paused=any(control.kind == "pause" for control in controls),
+                pause=operators.pause_of(controls),
+                open=[
+                    operators.with_approval(incident, Policy())
+                    for incident in await self.ledger.incidents(100)
+                ],
+                out_of_service={
+                    node: OutOfService(incident=incident)
+                    for node, incident in council.recovery.quarantined.items()
+                },
                 maintenance=[control.key for control in controls if control.kind == "maintenance"],
                 heartbeats=12345,
                 refused={},

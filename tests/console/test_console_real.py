@@ -8,6 +8,7 @@ import math
 from pathlib import Path
 from typing import Any
 
+import msgspec
 import pytest
 
 from drills.harness.console_site import (
@@ -218,9 +219,62 @@ def test_pages_load_without_errors_and_are_accessible(operator: User, theme: str
 def test_first_page_says_whether_training_runs(operator: User, stage: ConsoleSite) -> None:
     operator.sees("Training runs on 128 GPUs. Running jobs: 1. No GPU of a job is idle.")
     stage.stand("llama", attempt=2)
-    operator.sees("128 GPUs are idle. Jobs that stand: 1. No running job is seen.")
+    operator.sees("128 GPUs are idle. Jobs that are down: 1. No running job is seen.")
     operator.find(".t-bad .s-standing")
     operator.screenshot("fleet-standing")
+
+
+def test_what_needs_an_operator_fits_a_phone_and_has_its_buttons(operator, stage):
+    operator.sees("Nothing waits for an operator.")
+    waits = {"since": "2026-05-17T09:00:00.000Z", "actions": [{"action": "restart", "on": "job j"}]}
+    stage.put(make_incident(9, waits=waits))
+    stage.stand("llama", attempt=2)
+    operator.go("#/outrider").press("pause", "an upgrade")
+    operator.sees("All actions are paused.")
+    operator.size(390, 844)
+    try:
+        operator.go("#/").sees("Without an answer by 05-17 09:30:00 UTC, nothing is done.")
+        operator.sees("llama is down. Idle GPUs: 128")
+        pause = operator.find("#needs-pause").text
+        assert "ada" in pause and "UTC" in pause and "an upgrade" in pause
+        operator.screenshot("fleet-needs-you-phone")
+        box = operator.find(".needs").rect
+        assert box["y"] + box["height"] <= 844
+        assert violations(operator.browser) == []
+    finally:
+        operator.size(1280, 900)
+    operator.screenshot("fleet-needs-you")
+    operator.find("#do-needs-restart-0")
+    operator.press("needs-approve-0", "checked")
+    operator.sees("sent: Approve")
+    assert make_incident(9)["incident"] in {control.key for control in stage.controls()}
+    stage.quarantine("n00003")
+    operator.sees("n00003 is out of service")
+    operator.find("#do-needs-release-0")
+
+
+def test_a_new_tab_needs_no_login_until_one_tab_logs_out(operator, stage):
+    browser = operator.browser
+    operator.sees("Needs you")
+    first = browser.current_window_handle
+    browser.switch_to.new_window("tab")
+    try:
+        browser.get(f"{operator.url}/console/#/incident/{ONE}")
+        operator.sees("What happens next")
+        assert browser.get_cookies() == [], "another site's request would carry one"
+        operator.find("header button:last-of-type").click()
+        operator.find("#token")
+    finally:
+        browser.close()
+        browser.switch_to.window(first)
+    operator.find("#token")
+
+
+def test_audit_rows_name_their_job_or_node(operator, stage):
+    target = msgspec.Raw(b'{"job": "llama", "attempt": 1}')
+    stage.audit({"who": "council", "what": "action", "action": "snapshot", "target": target})
+    operator.go("#/audit").sees("snapshot · job llama")
+    assert operator.sees("job.restart.requested → slurm · n00004")
 
 
 def test_a_job_that_steps_with_a_fault_is_not_green(operator, stage):

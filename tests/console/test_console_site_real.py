@@ -174,7 +174,7 @@ def test_a_job_that_stands_is_shown_as_such_and_a_failed_restart_says_so(
         person.go(f"#/{page}").sees("Job llama stands: 2 GPUs are idle since", 30)
         person.sees("no steps")
         person.screenshot(f"real-standing-{page.partition('/')[0]}")
-        assert "outrider approve" in person.text() and "standing" in person.text()
+        assert "outrider approve" in person.text() and "down" in person.text()
     status = outrider(path, "status")
     assert status.returncode == 1 and "2 ranks, standing" in status.stdout
     assert "Job llama stands" in outrider(path, "top", "--once").stdout

@@ -45,7 +45,7 @@ function App() {
   const section = parent === undefined ? at.page : parent;
   return html`<a class="skip" href="#main" onClick=${(event) => (event.preventDefault(), document.getElementById("main").focus())}>${t("Skip to content")}</a>
     <${Header} section=${section} help=${() => setHelp(!help)} />
-    <${Banner} />
+    <${Banner} isFirstPage=${at.page === ""} />
     ${help ? html`<${Help} close=${() => setHelp(false)} />` : null}
     <main id="main" tabindex="-1">${state.fleet ? html`<${Page} key=${`${at.page}/${at.name}`} name=${at.name} />` : html`<p class="boot" role="status">${t("connecting ..")}</p>`}</main>`;
 }
@@ -90,7 +90,7 @@ function applyTheme(theme) {
 }
 
 /** Problems with the connection, the witnesses, and holds on actions. */
-function Banner() {
+function Banner({ isFirstPage }) {
   useTopics("connection", "status");
   const problems = [];
   if (state.phase === "lost") problems.push(["bad", t("The witness does not answer. This page shows old data and is trying all witnesses.")]);
@@ -98,7 +98,7 @@ function Banner() {
   else if (state.base) problems.push(["warn", t("The witness of this page does not answer; connected to {witness} instead.", { witness: state.base })]);
   if (state.trouble) problems.push(["bad", t("Error on the witness: {why}", { why: state.trouble })]);
   if (state.stale) problems.push(["warn", t("The witness was upgraded. Reload this page.")]);
-  if (state.status.paused) problems.push(["warn", t("All actions are paused.")]);
+  if (state.status.paused && !isFirstPage) problems.push(["warn", t("All actions are paused.")]);
   if (state.status.hold_s > 0) problems.push(["warn", t("After a mass failure, all actions are on hold for another {time}.", { time: span(state.status.hold_s) })]);
   if (state.status.blind) problems.push(["bad", t("Outrider is blind: too many nodes are suspected at once. No actions are taken.")]);
   if (state.phase === "live" && state.status.leader === null) problems.push(["bad", t("No witness is the leader: no incident is confirmed and no action is taken.")]);
@@ -111,7 +111,7 @@ function LogIn() {
   const [name, setName] = useState(who());
   const send = (event) => (event.preventDefault(), secret.trim() && logIn(secret.trim(), name.trim().slice(0, 80)));
   return html`<main class="login"><h1>Outrider</h1><form onSubmit=${send}>
-    <p>${t("Enter your token. A viewer's token can read, an operator's can also act. It is kept in this tab only.")}</p>
+    <p>${t("Enter your token. A viewer's token can read, an operator's can also act. This browser keeps it for a week, or until you log out.")}</p>
     <label>${t("Token")} <input id="token" type="password" autocomplete="off" required value=${secret} onInput=${(event) => setSecret(event.target.value)} /></label>
     <label>${t("Your name (for the audit log)")} <input id="name" autocomplete="name" value=${name} onInput=${(event) => setName(event.target.value)} /></label>
     ${state.error ? html`<p class="bad" role="alert">${state.error === "refused" ? t("This token is not valid.") : state.error}</p>` : null}

@@ -2,7 +2,7 @@
 import { html, useEffect, useRef, useState } from "./vendor/preact-htm.js";
 import { t } from "./i18n.js";
 import { listen } from "./store.js";
-import { clock, figure, link, NodeLink, span } from "./ui.js";
+import { clock, figure, link, NodeLink, span, timeOfDay } from "./ui.js";
 
 const HEIGHT = 200;
 const GAP_SECONDS = 30;
@@ -65,7 +65,7 @@ function withGaps({ times, values }) {
 function options(width, series, held, zero) {
   const line = { stroke: ink("--line"), width: 1 };
   const axis = { stroke: ink("--soft"), grid: line, ticks: line };
-  const ticks = (plot, times) => times.map((time) => (plot.scales.x.max - plot.scales.x.min > 86400 ? clock(time).slice(0, 11) : clock(time).slice(6)));
+  const ticks = (plot, times) => times.map((time) => (plot.scales.x.max - plot.scales.x.min > 86400 ? clock(time).slice(0, 11) : timeOfDay(time)));
   // The legend has the value under the pointer, else the newest.
   const shown = (plot, value, at, index) => (index === null ? plot.data[at]?.findLast((one) => one !== undefined) : value);
   return {
@@ -77,7 +77,7 @@ function options(width, series, held, zero) {
     },
     axes: [{ ...axis, space: 80, size: 32, incrs: TICKS, values: ticks }, { ...axis, size: 54 }],
     series: [
-      { label: t("when"), value: (...point) => clock(shown(...point)).slice(6) },
+      { label: t("when"), value: (...point) => `${timeOfDay(shown(...point))} UTC` },
       ...series.map(({ label }, at) => ({
         label, stroke: PALETTE[at % PALETTE.length], width: 1.6, ...(held.counts ? { paths: uPlot.paths.stepped({ align: 1 }) } : {}), points: { show: (plot) => plot.data[0].length < 4 },
         value: (...point) => figure(shown(...point), Number.isInteger(shown(...point)) ? 15 : 4),
@@ -166,7 +166,7 @@ function drawWork(canvas, columns, ranksARow, wide, high) {
   });
   Object.assign(pen, { globalAlpha: 1, fillStyle: ink("--soft"), font: "12px system-ui, sans-serif", textBaseline: "top" });
   for (let at = 0; at < columns.length && LEFT + at * wide + 60 < canvas.clientWidth; at += Math.ceil(100 / wide))
-    pen.fillText(clock(columns[at].wall).slice(6), LEFT + at * wide, rows * high + 6);
+    pen.fillText(timeOfDay(columns[at].wall), LEFT + at * wide, rows * high + 6);
   pen.textAlign = "right";
   for (let row = 0; row < rows; row += high >= 14 ? 1 : 8)
     pen.fillText(row ? row * ranksARow : `${t("rank")} 0`, LEFT - 6, row * high + Math.max(0, high / 2 - 6));

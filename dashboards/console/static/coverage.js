@@ -6,7 +6,7 @@ import { text, When } from "./ui.js";
 /** Whether "no incident" can be trusted. */
 export const isComplete = (coverage) => Boolean(coverage) && coverage.watched_nodes > 0 && coverage.blind_nodes === 0;
 
-function kindName(kind) {
+export function kindName(kind) {
   const names = { heartbeats: t("heartbeats"), kernel_log: t("kernel log"), gpus: t("GPUs"), network: t("network ports"), disks: t("disks"), jobs: t("jobs") };
   return names[kind] || text(kind);
 }

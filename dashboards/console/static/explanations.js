@@ -1,7 +1,7 @@
 // Sentences that explain an incident: what happens next, and what speaks against it.
 import { current, t } from "./i18n.js";
 import { state } from "./store.js";
-import { span, text } from "./ui.js";
+import { clock, text } from "./ui.js";
 
 /** Repairs in the words of `outrider explain`. */
 const REPAIRS = {
@@ -32,6 +32,19 @@ export function waitsForApproval(incident, history) {
   return actionStates(history).some(([, last]) => last.state === "refused" && text(last.line.refused).startsWith("mode advise"));
 }
 
+/** Until when an approval can be given, and what happens without one. */
+export function deadlineText({ until, default: then }) {
+  if (!until) return t("There is no deadline.");
+  const time = clock(until);
+  return then === "act" ? t("Without an answer by {time}, the actions are carried out.", { time }) : t("Without an answer by {time}, nothing is done.", { time });
+}
+
+/** The repair that a fault needs as a sentence; empty: none. */
+export const repairText = (repair) => (repair && repair !== "none" ? t("Repair needed: {repair}.", { repair: (current() === "en" && REPAIRS[repair]) || t(repair) }) : "");
+
+/** Whether a node is quarantined or drained by Outrider. */
+export const isOutOfService = (node) => (state.status.quarantined || []).includes(node) || Object.hasOwn(state.status.out_of_service || {}, node);
+
 /** What happens next: sentences, the most important first. */
 export function nextSteps(incident, history) {
   const lines = [];
@@ -52,9 +65,9 @@ export function nextSteps(incident, history) {
     case "confirmed":
     case "acting":
       if (waitsForApproval(incident, history)) {
-        const left = (state.status.approvals || {})[incident.incident];
+        const approval = (state.status.waiting || {})[incident.incident];
         lines.push(t("Waiting for an operator's approval: {actions}.", { actions: refused.join(", ") }));
-        if (left !== undefined) lines.push(t("Without an answer within {time}, the site's default applies.", { time: span(left) }));
+        if (approval) lines.push(deadlineText(approval));
       }
       if (refusal.startsWith("mode observe")) lines.push(t("No action: this site is in mode observe. It would have done: {actions}.", { actions: refused.join(", ") }));
       else if (refusal && !refusal.startsWith("mode advise")) lines.push(t("Not done: {why}", { why: refusal }));
@@ -76,11 +89,12 @@ export function nextSteps(incident, history) {
       lines.push(t("unknown"));
   }
   const node = incident.subject && incident.subject.node;
-  if (node && (state.status.quarantined || []).includes(node))
+  if (node && isOutOfService(node))
     lines.push(t("{node} stays in quarantine until an operator releases it.", { node }));
   if (incident.extra && incident.extra.approval) lines.push(t("Approval: {what}", { what: text(incident.extra.approval) }));
-  if (incident.repair && incident.repair !== "none" && incident.state !== "refuted")
-    lines.push(t("Repair needed: {repair}.", { repair: (current() === "en" && REPAIRS[incident.repair]) || t(incident.repair) }));
+  const wasTakenOut = actions.some(([action, last]) => ["quarantine", "drain"].includes(action) && last.state === "done");
+  const isReleased = wasTakenOut && incident.state === "resolved" && !isOutOfService(node);
+  if (incident.state !== "refuted" && !isReleased && repairText(incident.repair)) lines.push(repairText(incident.repair));
   return lines;
 }
 

@@ -1,10 +1,11 @@
-// The start page: fleet map, legend, open incidents, unhealthy nodes.
+// The start page: what needs an operator, fleet map, legend, open incidents, unhealthy nodes.
 import { html, useState } from "./vendor/preact-htm.js";
 import { t } from "./i18n.js";
 import { isOpen, state, useTopics } from "./store.js";
 import { Coverage, isComplete } from "./coverage.js";
 import { FleetMap } from "./map.js";
 import { Line, sorted } from "./incidents.js";
+import { NeedsYou } from "./needs.js";
 import { Training } from "./jobs.js";
 import { Chip, Empty, LETTERS, link, NodeLink, Table, text, Tile, Wait } from "./ui.js";
 
@@ -21,7 +22,7 @@ export function FleetPage() {
   if (!fleet) return html`<${Wait} />`;
   if (!fleet.nodes.length) return html`<h1>${t("Fleet")}</h1>
     <${Empty} why=${t("No nodes are configured. Add them as [[fleet.nodes]] and restart the witnesses, or begin with:")} command="outrider config init" />`;
-  return html`<h1>${t("Fleet")}</h1><${Training} /><${Counts} />
+  return html`<h1>${t("Fleet")}</h1><${NeedsYou} /><${Training} /><${Counts} />
     ${state.letters.every((letter) => letter === "u") ? html`<${Empty} why=${t("No heartbeat has arrived. Start on each node:")} command="outrider agent" />` : null}
     ${state.letters.includes("a") ? html`<p class="soft">${t("Agentless nodes are watched through Prometheus. Their exporters show no fault, but cannot show lost nodes or jobs.")}</p>` : null}
     ${fleet.nodes.length <= TILED_MAX ? html`<${Racks} nodes=${[...fleet.nodes.keys()]} />` : html`<${LargeFleet} fleet=${fleet} />`}

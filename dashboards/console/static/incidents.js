@@ -4,7 +4,7 @@ import { fillIn } from "./commands.js";
 import { Coverage, isComplete } from "./coverage.js";
 import { faultText, t } from "./i18n.js";
 import { ask, isOpen, keep, OPEN, state, notify, useTopics, who } from "./store.js";
-import { counterEvidence, nextSteps, votesOf, waitsForApproval } from "./explanations.js";
+import { counterEvidence, isOutOfService, nextSteps, votesOf, waitsForApproval } from "./explanations.js";
 import { Timeline } from "./timeline.js";
 import { IncidentChip, link, Range, since, Subject, subjectText, Table, text, useAnswer, Wait, When } from "./ui.js";
 
@@ -82,7 +82,7 @@ export function IncidentPage({ name }) {
     <section class="next" aria-labelledby="next"><h2 id="next">${t("What happens next")}</h2>
       <ul>${nextSteps(incident, history).map((line, place) => html`<li key=${place}>${line}</li>`)}</ul>
       <${Actions} incident=${incident} history=${history} done=${() => again(count + 1)} /></section>
-    <section aria-labelledby="course"><h2 id="course">${t("Timeline")}</h2><${Timeline} incident=${incident} /></section>
+    <section aria-labelledby="course"><h2 id="course">${t("Timeline")} <span class="soft">UTC</span></h2><${Timeline} incident=${incident} /></section>
     <div class="columns">
       <section aria-labelledby="why"><h2 id="why">${t("Evidence")}</h2><${Evidence} incident=${incident} /></section>
       <section aria-labelledby="why-not"><h2 id="why-not">${t("Evidence against")}</h2><${CounterEvidence} incident=${incident} history=${history} fault=${fault} /></section>
@@ -135,7 +135,7 @@ function Actions({ incident, history, done }) {
   if (state.role !== "operator") return html`<p class="soft">${t("Read only. To act, log in with an operator's token.")}</p>`;
   const open = isOpen(incident);
   const node = incident.subject && incident.subject.node;
-  const quarantined = node && (state.status.quarantined || []).includes(node);
+  const quarantined = node && isOutOfService(node);
   const target = { incident: text(incident.incident) };
   return html`<div class="buttons">
     ${waitsForApproval(incident, history) ? html`<${Decide} id="approve" class="main" title=${t("Approve")} path="/v1/approve" body=${target} done=${done} what=${t("Carries out the actions that wait for approval.")} />` : null}

@@ -3,7 +3,7 @@ import { html, useRef } from "./vendor/preact-htm.js";
 import { faultText, t } from "./i18n.js";
 import { ask, isOpen, state, useTopics } from "./store.js";
 import { Decide, Line, sorted } from "./incidents.js";
-import { ago, Chip, Empty, figure, link, percent, span, Table, text, Tile, useAnswer, Wait, When } from "./ui.js";
+import { ago, Chip, Empty, figure, link, percent, Prose, span, Table, text, Tile, useAnswer, Wait, When } from "./ui.js";
 import { incidentMarks, MarkLegend, Plot, WorkMap } from "./charts.js";
 
 const EVERY_MS = 2000;
@@ -21,7 +21,7 @@ const urgency = (job) => STATES.indexOf(job.state) - isFaulty(job) / 2;
 const JobState = ({ job }) => (isFaulty(job)
   ? html`<span class="chip s-fault">${t("running")}</span>${faultsOf(job).slice(0, 1).map((one) => html`<a href=${link("incident", one.incident)}>${faultText(one.fault, state.faults)}</a>`)}`
   : html`<${Chip} state=${job.state} />${job.state === "running" && job.phase ? t(text(job.phase)) : ""}`);
-const Standing = ({ job }) => (job.standing ? html`<p class="bad standing" role="status">${text(job.standing)}</p>`
+const Standing = ({ job }) => (job.standing ? html`<p class="bad standing" role="status"><${Prose} text=${job.standing} /></p>`
   : job.condition && job.state !== "ended" ? html`<p role="status">${text(job.job)}: ${text(job.condition)}</p>` : null);
 
 export function JobsPage() {
@@ -31,14 +31,14 @@ export function JobsPage() {
 }
 
 /** Jobs, those that need attention first. */
-function JobTable({ jobs, limit = Infinity }) {
+function JobTable({ jobs, limit = Infinity, isExplained = () => true }) {
   useTopics("incidents");
   const shown = [...jobs].sort((one, other) => urgency(one) - urgency(other) || text(one.job).localeCompare(text(other.job))).slice(0, limit);
   const rows = shown.map((job) => [
     html`<a href=${link("job", job.job)}>${text(job.job)}</a>`, html`<${JobState} job=${job} />`,
     age(job), percent(job.goodput), job.step === null ? t("unknown") : text(job.step), figure(job.loss), stepTime(job), text(job.attempt), text(job.ranks), text(job.nodes),
   ]);
-  return html`${shown.map((job) => html`<${Standing} key=${job.job} job=${job} />`)}
+  return html`${shown.filter(isExplained).map((job) => html`<${Standing} key=${job.job} job=${job} />`)}
     <${Table} caption=${t("Jobs")} heads=${[t("job"), t("state"), t("age"), t("goodput"), t("step"), t("loss"), t("step time"), t("attempt"), t("ranks"), t("nodes")]} rows=${rows} empty=${t("No job is seen. A job appears here when it starts on a node with an agent:")} command="outrider run --nproc-per-node 8 train.py" />
     ${jobs.length > limit ? html`<p><a href="#/jobs">${t("{n} more not shown", { n: jobs.length - limit })}</a></p>` : null}`;
 }
@@ -52,12 +52,12 @@ export function Training() {
   const faulty = (jobs || []).filter(isFaulty).length;
   const mood = now.jobs_idle ? "bad" : faulty ? "warn" : now.jobs_running && !now.jobs_unknown ? "good" : "soft";
   const parts = [
-    now.jobs_idle && t("{gpus} GPUs are idle. Jobs that stand: {jobs}.", { gpus: now.gpus_idle, jobs: now.jobs_idle }),
+    now.jobs_idle && t("{gpus} GPUs are idle. Jobs that are down: {jobs}.", { gpus: now.gpus_idle, jobs: now.jobs_idle }),
     now.jobs_running ? t("Training runs on {gpus} GPUs. Running jobs: {jobs}.", { gpus: now.gpus_running, jobs: now.jobs_running }) : t("No running job is seen."),
     faulty && t("Running jobs with a fault: {jobs}.", { jobs: faulty }), now.jobs_unknown && t("Jobs not heard: {jobs}.", { jobs: now.jobs_unknown }), !now.jobs_idle && now.jobs_running && t("No GPU of a job is idle."),
   ];
   return html`<section class=${`training t-${mood}`} aria-labelledby="training"><h2 id="training" class=${mood}>${parts.filter(Boolean).join(" ")}</h2>
-    ${jobs?.length ? html`<${JobTable} jobs=${jobs} limit=${FIRST_JOBS} />` : null}</section>`;
+    ${jobs?.length ? html`<${JobTable} jobs=${jobs} limit=${FIRST_JOBS} isExplained=${(job) => job.state === "restarting" || !job.standing} />` : null}</section>`;
 }
 
 /** Fetches a job's history; later calls only fetch new points. */

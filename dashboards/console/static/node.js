@@ -2,6 +2,7 @@
 import { html } from "./vendor/preact-htm.js";
 import { fillIn } from "./commands.js";
 import { Coverage } from "./coverage.js";
+import { isOutOfService } from "./explanations.js";
 import { t } from "./i18n.js";
 import { ask, state, useTopics } from "./store.js";
 import { Decide, Line, sorted } from "./incidents.js";
@@ -16,12 +17,12 @@ export function NodePage({ name }) {
   if (!details) return html`${crumb}<h1>${name}</h1><${Wait} error=${error} />`;
   const { node } = details;
   const at = state.fleet ? state.fleet.nodes.indexOf(name) : -1;
-  const quarantined = (state.status.quarantined || []).includes(name);
+  const quarantined = isOutOfService(name);
   const inMaintenance = (state.status.maintenance || []).includes(name);
   const facts = [
     [t("rack"), node.rack || t("unknown")], [t("switches"), [...new Set([node.switch, ...Object.values(node.nics || {})].filter(Boolean))].join(", ") || t("unknown")],
     [t("GPUs"), node.gpus ?? t("unknown")], [t("address"), node.address || t("unknown")], [t("last heartbeat"), details.heard_s === null ? t("never") : t("{time} ago", { time: span(details.heard_s) })],
-    [t("spare"), details.spare ? t("yes") : t("no")],
+    [t("spare"), details.spare || state.letters[at] === "p" ? t("yes") : t("no")],
   ];
   const about = sorted([...state.incidents.values()].filter((incident) => incident.subject && incident.subject.node === name));
   const jobs = Object.entries(details.jobs);

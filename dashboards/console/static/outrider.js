@@ -3,11 +3,22 @@ import { html, useState } from "./vendor/preact-htm.js";
 import { t } from "./i18n.js";
 import { ask, state, useTopics } from "./store.js";
 import { Decide } from "./incidents.js";
-import { link, Range, since, span, Table, text, useAnswer, Wait, When } from "./ui.js";
+import { link, Range, since, span, Subject, Table, text, useAnswer, Wait, When } from "./ui.js";
 
 const SHOWN_MAX = 300;
 const SEARCHED_MAX = 5000;
 const KINDS = ["action", "refused", "delivery", "ack", "approve", "false_alarm", "release", "restart", "pause", "resume"];
+
+/** What an entry did, and to which job or node. Deliveries name them through their incident. */
+function About({ entry }) {
+  const isNamed = entry.target && typeof entry.target === "object" && (entry.target.job || entry.target.node);
+  const { job, node } = (isNamed ? entry.target : state.incidents.get(entry.incident)?.subject) || {};
+  const words = [entry.action || entry.type, typeof entry.target === "string" && entry.target !== entry.incident && entry.target !== "*" && entry.target].filter(Boolean).join(" → ");
+  return html`<span>${words}${words && (job || node) ? " · " : ""}<${Subject} subject=${{ ...(node && { node }), ...(job && { job }) }} /></span>`;
+}
+
+/** A receiver's answer to a delivery that it accepted is no reason. */
+const reason = (entry) => (entry.outcome === "accepted" && entry.status ? t("accepted with HTTP status {status}", { status: entry.status }) : text(entry.why));
 
 export function AuditPage() {
   const [range, setRange] = useState(0);
@@ -19,8 +30,8 @@ export function AuditPage() {
   if (!entries) return html`<h1>${t("Audit")}</h1><${Wait} error=${error} />`;
   const found = entries.filter((entry) => !asked || Object.values(entry).map(text).join(" ").toLowerCase().includes(asked));
   const rows = found.slice(0, SHOWN_MAX).map((entry) => [
-    html`<${When} wall=${entry.wall} />`, text(entry.who), t(text(entry.what)), text(entry.action || entry.type || (typeof entry.target === "string" ? entry.target : "")),
-    entry.incident ? html`<a href=${link("incident", entry.incident)}><code>${text(entry.incident).slice(0, 8)}</code></a>` : "", text(entry.why),
+    html`<${When} wall=${entry.wall} />`, entry.who === "council" ? "Outrider" : text(entry.who), t(text(entry.what)), html`<${About} entry=${entry} />`,
+    entry.incident ? html`<a href=${link("incident", entry.incident)}><code>${text(entry.incident).slice(0, 8)}</code></a>` : "", reason(entry),
   ]);
   return html`<h1>${t("Audit")}</h1><p class="soft">${t("Actions, refusals, operators' commands and deliveries, newest first.")}</p>${error ? html`<p class="bad" role="alert">${error}</p>` : null}
     <div class="tools"><${Range} value=${range} set=${setRange} />
@@ -36,7 +47,7 @@ export function OutriderPage() {
   const { status } = state;
   const rows = Object.entries(status.witnesses || {}).map(([name, seen]) => [text(name), seen.up === true ? t("up") : seen.up === false ? t("down") : t("unknown"), name === status.leader ? t("leader") : "", name === status.witness ? t("serves this page") : ""]);
   const facts = [[t("site"), status.site], [t("mode"), t(text(status.mode))], [t("version"), status.version], [t("nodes"), status.nodes], [t("free spares"), (status.spares || []).length],
-    [t("deliverer"), status.deliverer ? t("up") : t("down")], [t("fence"), status.fence], [t("heartbeats received"), status.heartbeats], [t("lag"), span(status.lag_seconds)], [t("stalls"), status.stalls]];
+    [t("deliverer"), status.deliverer ? t("up") : t("down")], [t("number of the last action (fence)"), status.fence], [t("heartbeats received"), status.heartbeats], [t("lag"), span(status.lag_seconds)], [t("stalls"), status.stalls]];
   return html`<h1>${t("Outrider")}</h1>
     <dl class="facts">${facts.map(([title, value]) => html`<div key=${title}><dt>${title}</dt><dd>${text(value ?? t("unknown"))}</dd></div>`)}</dl>
     ${state.role === "operator" ? html`<div class="buttons">${status.paused

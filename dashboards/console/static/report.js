@@ -1,5 +1,6 @@
 // The report of a period, with the figures of `outrider report`.
 import { html, useState } from "./vendor/preact-htm.js";
+import { Plot } from "./charts.js";
 import { Coverage } from "./coverage.js";
 import { t } from "./i18n.js";
 import { ask } from "./store.js";
@@ -35,12 +36,14 @@ export function ReportPage() {
     ${report.recorded_since > report.since ? html`<p class="soft">${t("Jobs are recorded from")} <${When} wall=${report.recorded_since} /></p>` : null}
     <${Coverage} coverage=${report.coverage} />
     ${report.notes.map((note) => html`<p key=${note} class="bad">${text(note)}</p>`)}
+    ${total.gpu_hours ? html`<${Plot} title=${t("GPU-hours over time")} zero=${true} marks=${[]} series=${[[t("trained"), "trained_gpu_hours"], [t("lost"), "lost_gpu_hours"]].map(([label, key]) =>
+      ({ label, times: report.columns.map((column) => column.begin), values: report.columns.map((column) => column[key]) }))} />` : null}
     <${Part} title=${t("GPU-hours lost by cause")} heads=${[t("cause"), t("GPU-hours"), t("share"), t("number")]} rows=${report.causes.map((one) =>
       [text(one.cause), hours(one.gpu_hours), html`<progress max=${total.lost_gpu_hours} value=${one.gpu_hours} aria-label=${text(one.cause)}></progress>`, one.times])} />
     ${report.teams.length ? html`<${Part} title=${t("Teams")} heads=${[t("team"), ...figures]} rows=${report.teams.map((one) => [text(one.name), ...row(one)])} />` : null}
     <${Part} title=${t("Jobs")} heads=${[t("job"), ...figures]} rows=${report.jobs.map((one) => [text(one.name), ...row(one)])} />
-    <${Part} title=${t("Waiting for repair")} heads=${[t("node"), t("since"), t("cause"), t("incident")]}
-      rows=${report.waiting.map((one) => [html`<${NodeLink} name=${one.node} />`, html`<${When} wall=${one.begin} />`, text(one.fault), incident(one.incident)])} />
+    <${Part} title=${t("Waiting for repair")} heads=${[t("node"), t("since"), t("cause"), t("repair"), t("incident")]}
+      rows=${report.waiting.map((one) => [html`<${NodeLink} name=${one.node} />`, html`<${When} wall=${one.begin} />`, text(one.fault), t(text(one.repair)), incident(one.incident)])} />
     <${Part} title=${t("Repeat offenders")} heads=${[t("node"), t("Incidents"), t("when")]} rows=${report.offenders.map((one) =>
       [html`<${NodeLink} name=${one.node} />`, Object.entries(one.faults).map(([fault, count]) => `${count} × ${fault}`).join(", "), html`<${When} wall=${one.last} />`])} />
     ${report.false_alarms.length ? html`<${Part} title=${t("False alarms")} heads=${[t("incident"), t("when"), t("cause"), t("who")]}

@@ -45,18 +45,44 @@ export function useTopics(...topics) {
   useLayoutEffect(() => listen((topic) => topics.includes(topic) && again()), []);
 }
 
-export const token = () => sessionStorage.getItem("outrider-token") || "";
+/** How long new tabs use the token of a login. It is no cookie, so other sites cannot make the browser send it. */
+const LOGIN_MS = 7 * 86400 * 1000;
+const LOGIN_KEY = "outrider-login";
+
+function storedToken() {
+  try {
+    const login = JSON.parse(localStorage.getItem(LOGIN_KEY));
+    if (login.until > Date.now()) return String(login.token);
+  } catch {
+    // There is none, or it is damaged.
+  }
+  localStorage.removeItem(LOGIN_KEY);
+  return "";
+}
+
+let ownToken = storedToken();
+// Logging out in one tab logs out all of them.
+addEventListener("storage", (event) => event.key === "outrider-logged-out" && ownToken && forget(""));
+
+export const token = () => ownToken;
 export const who = () => localStorage.getItem("outrider-who") || "";
 
 export function logIn(secret, name) {
-  sessionStorage.setItem("outrider-token", secret);
+  ownToken = secret;
+  localStorage.setItem(LOGIN_KEY, JSON.stringify({ token: secret, until: Date.now() + LOGIN_MS }));
   localStorage.setItem("outrider-who", name);
   state.error = "";
   run();
 }
 
 export function logOut(error) {
-  sessionStorage.removeItem("outrider-token");
+  localStorage.removeItem(LOGIN_KEY);
+  if (!error) localStorage.setItem("outrider-logged-out", String(Date.now()));
+  forget(error);
+}
+
+function forget(error) {
+  ownToken = "";
   generation += 1;
   if (controller) controller.abort();
   Object.assign(state, { phase: "login", error: error || "", incidents: new Map(), letters: [], fleet: null, status: {} });

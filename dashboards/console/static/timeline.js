@@ -1,7 +1,7 @@
 // What happened in an incident, in order, and where its seconds went.
 import { html } from "./vendor/preact-htm.js";
 import { t } from "./i18n.js";
-import { clock, span, text } from "./ui.js";
+import { span, text, timeOfDay } from "./ui.js";
 
 /** Moves of slots that are named; a lost rack has many. */
 const MOVES_MAX = 6;
@@ -10,7 +10,7 @@ const titles = () => ({
   suspected: t("Suspected"), confirmed: t("Confirmed"), resolved: t("Resolved"), refuted: t("Refuted"),
   "told": t("Notification queued"), restored: t("State restored from the snapshot"), first_step: t("First new step"),
   recovering: t("The job is starting"), ack: t("Acknowledged"), approve: t("Approved"), false_alarm: t("False alarm"),
-  standstill: t("A job stands"), standstill_over: t("It stands no longer"),
+  standstill: t("A job is down"), standstill_over: t("It is no longer down"),
 });
 const TONES = { suspected: "suspect", confirmed: "lost", standstill: "lost", resolved: "healthy", first_step: "healthy", refuted: "healthy" };
 
@@ -80,6 +80,6 @@ export function Timeline({ incident }) {
   return html`<dl class="facts"><${Split} title=${t("detection time")} seconds=${incident.detection} />
       <${Split} title=${t("whole outage")} seconds=${outage(incident)} /></dl>
     <ol class="timeline">${lines.map((line, place) => html`<li key=${place} data-ordered=${line.ordered}>
-      <span class="when"><time>${clock(Date.parse(first.wall) / 1000 + line.t - first.t).slice(6)}</time><span>+${offset(line.t - lines[0].t)}</span></span>
+      <span class="when"><time>${timeOfDay(Date.parse(first.wall) / 1000 + line.t - first.t)}</time><span>+${offset(line.t - lines[0].t)}</span></span>
       <span class=${`dot d-${line.tone}`}></span><div><b>${line.title}</b> <span class="because">${line.note}</span></div></li>`)}</ol>`;
 }

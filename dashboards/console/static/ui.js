@@ -18,13 +18,18 @@ export function subjectText(subject) {
 
 export const link = (page, name) => `#/${page}/${encodeURIComponent(text(name))}`;
 
+/** A moment as `12-29 01:00:21 UTC`. Pages and the witnesses' own texts use UTC too. */
 export function clock(wall) {
   const date = typeof wall === "number" ? new Date(wall * 1000) : new Date(wall);
   if (!wall || Number.isNaN(date.getTime())) return t("unknown");
-  const two = (number) => String(number).padStart(2, "0");
-  const day = `${two(date.getMonth() + 1)}-${two(date.getDate())}`;
-  return `${day} ${two(date.getHours())}:${two(date.getMinutes())}:${two(date.getSeconds())}`;
+  return `${date.toISOString().slice(5, 19).replace("T", " ")} UTC`;
 }
+
+/** The same without the day and the zone, for axes and timelines. */
+export const timeOfDay = (wall) => clock(wall).slice(6, 14);
+
+/** A witness's text, in which backticks mark commands. */
+export const Prose = ({ text: whole }) => text(whole).split("`").map((part, at) => (at % 2 ? html`<code key=${at}>${part}</code>` : part));
 
 export function ago(wall) {
   const date = typeof wall === "number" ? wall * 1000 : Date.parse(wall);
@@ -59,7 +64,7 @@ export function span(seconds) {
 /** A rounded number. The witness sends NaN and infinity as text, because JSON has no such numbers. */
 export const figure = (value, digits = 4) => (typeof value === "number" ? Number(value.toPrecision(digits)).toString() : typeof value === "string" ? value : t("unknown"));
 
-export const Chip = ({ state }) => html`<span class=${`chip s-${text(state)}`}>${t(text(state))}</span>`;
+export const Chip = ({ state }) => html`<span class=${`chip s-${text(state)}`}>${state === "standing" ? t("down") : t(text(state))}</span>`;
 
 /** An incident's state. A confirmed one is red only if work has stopped or is being stopped. */
 export function IncidentChip({ incident }) {

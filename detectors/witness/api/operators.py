@@ -23,7 +23,14 @@ from detectors.ledger.protocol import (
     StoredIncident,
     encode_body,
 )
-from detectors.ledger.views import HistoryLine, IncidentView, SiteStatus, read_leader_state
+from detectors.ledger.views import (
+    HistoryLine,
+    IncidentView,
+    PauseView,
+    SiteStatus,
+    read_leader_state,
+    read_view,
+)
 from detectors.witness.api.server import (
     Caller,
     Pages,
@@ -165,6 +172,12 @@ def with_approval(incident: StoredIncident, policy: Policy) -> msgspec.Raw:
     return msgspec.Raw(msgspec.json.encode(complete))
 
 
+def pause_of(controls: Iterable[Control]) -> PauseView | None:
+    """Return who has paused all actions; None: they are not paused."""
+    bodies = (control.body for control in controls if control.kind == "pause")
+    return next((read_view(PauseView, body) for body in bodies), None)
+
+
 # --- commands ---
 
 
@@ -259,9 +272,9 @@ def _add_lasting(pages: Pages, fleet: Callable[[], Fleet]) -> None:
         on = body.get("on", True)
         if not isinstance(on, bool):
             raise Refusal(400, "format", "on must be true or false")
-        command = Control(
-            kind="pause", key="*", body=encode_body(_origin(body, pages.caller(request)))
-        )
+        origin = _origin(body, pages.caller(request))
+        dated = msgspec.structs.replace(origin, wall=iso(ledger.clock.wall()))
+        command = Control(kind="pause", key="*", body=encode_body(dated))
         await (ledger.put_control(command) if on else _end(ledger, command))
         return answer({"ok": True, "order": "pause", "on": on})
 

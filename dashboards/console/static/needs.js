@@ -1,0 +1,84 @@
+// "Needs you": everything that waits for an operator, each with the button that answers it.
+import { html, useState } from "./vendor/preact-htm.js";
+import { kindName } from "./coverage.js";
+import { deadlineText, repairText } from "./explanations.js";
+import { faultText, t } from "./i18n.js";
+import { Decide } from "./incidents.js";
+import { isOpen, state, useTopics } from "./store.js";
+import { clock, link, NodeLink, Prose, text, When } from "./ui.js";
+
+/** So many items fit the first screen of a phone. After a mass failure there may be thousands. */
+const FIRST_ITEMS = 3;
+const MORE_ITEMS = 50;
+/** Reasons for which an operator's restart brings a job back. */
+const RESTART_HELPS = ["limit", "brake", "crash_loop", "approval", "failed", "no_effect", "waiting", "not_ordered"];
+
+const Button = (props) => (state.role === "operator" ? html`<${Decide} ...${props} />` : null);
+const Open = ({ page, name }) => html`<a class="button" href=${link(page, name)}>${t("Open")}</a>`;
+/** `about` is its key in the list, so that an open dialogue stays with it when the list changes. */
+const Item = ({ id, kind, title, detail, action }) => html`<li id=${`needs-${id}`} class=${`need n-${kind}`}>
+  <div><b>${title}</b><p>${detail}</p></div><div class="answer">${action}</div></li>`;
+
+/** An incident's fault as a link, and its node. */
+function Cause({ name }) {
+  const incident = state.incidents.get(name);
+  if (!incident) return null;
+  const node = incident.subject?.node;
+  return html`${node ? html`<${NodeLink} name=${node} />: ` : null}<a href=${link("incident", name)}>${faultText(incident.fault, state.faults)}</a>${" "}`;
+}
+
+function pause({ paused, pause: origin }) {
+  if (!paused) return [];
+  const detail = origin ? html`${text(origin.who) || t("unknown")}${origin.wall ? html`, <${When} wall=${origin.wall} />` : null}${origin.reason ? `: ${text(origin.reason)}` : ""}` : null;
+  const action = html`<${Button} id="needs-resume" class="main" title=${t("Resume actions")} path="/v1/pause" body=${{ on: false }} what=${t("Allows actions again.")} />`;
+  return [{ id: "pause", about: "pause", kind: "warn", title: t("All actions are paused."), detail, action }];
+}
+
+function approvals({ waiting = {} }) {
+  return Object.entries(waiting).filter(([name]) => state.incidents.has(name)).map(([name, approval], at) => ({
+    id: `approval-${at}`, about: `approval ${name}`, kind: "warn", title: t("Approval needed: {actions}", { actions: approval.for.join(", ") }),
+    detail: html`<${Cause} name=${name} />${deadlineText(approval)}`,
+    action: html`<${Button} id=${`needs-approve-${at}`} class="main" title=${t("Approve")} path="/v1/approve" body=${{ incident: name }} what=${t("Carries out the actions that wait for approval.")} />`,
+  }));
+}
+
+function downJobs({ jobs = {} }) {
+  const outages = Object.values(jobs).map((job) => job.standstill).filter((outage) => outage && outage.reason_code !== "restarting");
+  return outages.sort((first, second) => second.gpus - first.gpus).map((outage, at) => ({
+    id: `job-${at}`, about: `job ${outage.job}`, kind: "bad",
+    title: html`<a href=${link("job", outage.job)}>${text(outage.job)}</a> ${t("is down. Idle GPUs: {gpus}, since {time}", { gpus: outage.gpus, time: clock(outage.since) })}`,
+    detail: html`<${Cause} name=${outage.incident} /><${Prose} text=${`${outage.why}.`} />`,
+    action: RESTART_HELPS.includes(outage.reason_code) && state.role === "operator"
+      ? html`<${Button} id=${`needs-restart-${at}`} class="main" title=${t("Restart")} path="/v1/restart" body=${{ job: text(outage.job) }}
+          what=${t("Ends all {n} ranks of {name} and starts them again. Ranks with the SDK save their last step first; others lose the work since their last checkpoint.", { n: outage.gpus, name: text(outage.job) })} />`
+      : html`<${Open} page="job" name=${outage.job} />`,
+  }));
+}
+
+function nodesToRepair({ out_of_service: nodes = {} }) {
+  return Object.entries(nodes).map(([node, cause], at) => ({
+    id: `node-${at}`, about: `node ${node}`, kind: "soft",
+    title: html`<${NodeLink} name=${node} /> ${t("is out of service")}`,
+    detail: html`${cause.fault ? html`<a href=${link("incident", cause.incident)}>${faultText(cause.fault, state.faults)}</a> ` : null}${repairText(cause.repair)}`,
+    action: html`<${Button} id=${`needs-release-${at}`} title=${t("Release")} path="/v1/release" body=${{ node }} what=${t("Ends the quarantine of {name}: it can get work again.", { name: node })} />`,
+  }));
+}
+
+function blindSpots({ coverage }) {
+  return (coverage?.gaps || []).filter((gap) => gap.is_blind).map((gap, at) => ({
+    id: `blind-${at}`, about: `blind ${at}`, kind: "bad", title: t("Not watched on {nodes}: {kinds}", { nodes: text(gap.nodes), kinds: gap.kinds.map(kindName).join(", ") }),
+    detail: html`<${Prose} text=${gap.reason} /> <code>outrider doctor</code>`,
+    action: html`<button onClick=${() => document.querySelector(".coverage")?.scrollIntoView({ block: "center" })}>${t("Details")}</button>`,
+  }));
+}
+
+export function NeedsYou() {
+  useTopics("status", "incidents");
+  const [shown, setShown] = useState(FIRST_ITEMS);
+  const items = [pause, approvals, downJobs, blindSpots, nodesToRepair].flatMap((find) => find(state.status));
+  const open = [...state.incidents.values()].filter(isOpen).length;
+  return html`<section class="needs" aria-labelledby="needs"><h2 id="needs">${t("Needs you")} ${items.length ? html`<span class="count">${items.length}</span>` : null}</h2>
+    ${items.length ? html`<ul>${items.slice(0, shown).map((item) => html`<${Item} key=${item.about} ...${item} />`)}</ul>` : html`<p class="soft">${t("Nothing waits for an operator.")}</p>`}
+    <p class="buttons">${items.length > shown ? html`<button class="quiet" onClick=${() => setShown(shown + MORE_ITEMS)}>${t("show {n} more", { n: Math.min(MORE_ITEMS, items.length - shown) })}</button>` : null}
+      ${open ? html`<a href="#/incidents">${t("Open incidents")}: ${open}</a>` : null}</p></section>`;
+}
