@@ -3,11 +3,15 @@
 import threading
 from concurrent.futures import ThreadPoolExecutor
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from outrider.sdk.restore import restoring
 from outrider.sdk.restore.restoring import SavedState, agree_on_step
+from outrider.sdk.settings import RankIdentity
 from outrider.snapshots.errors import RestoreError
+from outrider.snapshots.holders import Holders
 
 
 def agree(steps_of_ranks, limit):
@@ -48,3 +52,24 @@ def test_all_ranks_take_the_newest_common_step(steps_of_ranks, limit):
 def test_one_rank_that_refuses_its_snapshot_stops_all():
     first, second = agree([{3}, None], 9)
     assert first.startswith("another rank cannot load") and second == "it does not fit"
+
+
+@pytest.mark.parametrize(("series", "step"), [("of the last attempt", 7), ("of another", None)])
+def test_a_copy_in_memory_counts_only_if_all_ranks_copied_in_its_attempt(
+    tmp_path, monkeypatch, series, step
+):
+    last = Holders(copied=frozenset({0, 1}), copies_key="of the last attempt")
+    here = {"world_size": 2, "threads": 1, "layout": {}, "rng": {}, "rng_kinds": []}
+    facts = here | {"step": 7, "rank": 0, "series": Holders(copies_key=series).series}
+    monkeypatch.setattr(restoring, "has_process_group", lambda world: True)
+    monkeypatch.setattr(restoring, "extremes", lambda value, world: (value, value))
+    monkeypatch.setattr(restoring, "highest", lambda values, world: [0] * len(values))
+    monkeypatch.setattr(restoring, "on_all_ranks", lambda holds, world: holds)
+    monkeypatch.setattr(restoring, "read_holders", lambda *_, **__: last)
+    monkeypatch.setattr(restoring, "read_facts", lambda _: facts | {"attempt": 1})
+    monkeypatch.setattr(restoring, "why_not_finite", lambda *_, **__: None)
+    copy = SavedState(7, "memory", memoryview(b""))
+    monkeypatch.setattr(restoring, "_copies_in", lambda *_: [copy])
+    identity = RankIdentity(job="j", root=tmp_path, world=2, attempt=2)
+    found = restoring.StateFinder(identity, here, lambda *_, **__: None, "").find()
+    assert (found and found.step) == step
