@@ -7,6 +7,7 @@ from outrider.catalogue.codes import Code, CodeBook
 from outrider.catalogue.faults import FAULTS, FaultClass, Repair, Response, fault
 from outrider.catalogue.message_book import Message
 from outrider.catalogue.nccl import LibraryError
+from outrider.incidents import OF_A_MACHINE
 from outrider.signals import Subject
 
 #: What Outrider does for each response.
@@ -31,11 +32,16 @@ REPAIRS: Final[dict[str, str]] = {
     "investigate": "find the cause first",
 }
 _RESTARTED: Final = (
-    "A job whose rank ends so is restarted on the same nodes, within its limit of restarts."
+    "If a restart can cure the error, the job is restarted on the same nodes, within its limit of "
+    "restarts."
 )
 _NOT_RESTARTED: Final = (
-    "No restart is ordered for a job whose rank ends so: it would fail again. `outrider run` tries "
-    "once more, and ends the job if the same exception returns within an hour."
+    "If the error would happen again, no restart is ordered. `outrider run` tries once more, and "
+    "ends the job if the same exception returns within an hour."
+)
+_RESTARTS_IN_PLACE: Final = (
+    "saves the job's state and restarts the job, on the same nodes unless the evidence names a "
+    "broken one"
 )
 _ROLES: Final[dict[str, str]] = {
     "root": "the cause of a fault",
@@ -270,6 +276,8 @@ def runbook(entry: FaultClass, codes: CodeBook) -> str:
     exits = _exits(entry.key, codes)
     is_restarted = _RESTARTED in exits and entry.response != "restart"
     unless = ", unless a rank has ended (see below)" if is_restarted else ""
+    is_in_place = entry.response == "restart" and entry.culprit not in OF_A_MACHINE
+    does = _RESTARTS_IN_PLACE if is_in_place else DOES[entry.response]
     others = f"\n{entry.other_responses}" if entry.other_responses else ""
     return f"""# {entry.key}
 
@@ -288,7 +296,7 @@ def runbook(entry: FaultClass, codes: CodeBook) -> str:
 The log lines and counters of an incident: `outrider incidents INCIDENT`.
 
 ## What Outrider does
-Response `{entry.response}`: {DOES[entry.response]}{unless}.{others}
+Response `{entry.response}`: {does}{unless}.{others}
 In mode `observe` it takes no action; in mode `advise` an operator must approve it.
 {exits}
 Repair: `{entry.repair}` ({REPAIRS[entry.repair]}).
@@ -325,9 +333,9 @@ def _exits(key: str, codes: CodeBook) -> str:
         return ""
     lines = ["", "A rank's own message can name this fault. That takes no node out of service."]
     for text, is_restarted in ((_RESTARTED, True), (_NOT_RESTARTED, False)):
-        names = [f"`{entry.name}`" for entry in messages if entry.is_restarted == is_restarted]
-        lines += [f"{text} Messages: {', '.join(names)}."] if names else []
-    return "\n".join([*lines, "Their meaning and advice: `outrider explain NAME`.", ""])
+        if any(entry.is_restarted == is_restarted for entry in messages):
+            lines.append(text)
+    return "\n".join([*lines, "`outrider inspect LOG` explains the message in a job's log.", ""])
 
 
 def _xids(key: str, codes: CodeBook) -> str:
