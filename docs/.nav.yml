@@ -1,5 +1,8 @@
 nav:
   - Start: index.md
+  - Concepts: concepts.md
+  - Supported: support.md
+  - FAQ: faq.md
   - Limits: limits.md
   - Measurements: measurements.md
   - Tutorials: [tutorials/*.md]

@@ -398,7 +398,7 @@ def false_alarm(incident: str, config: Path | None, reason: str) -> None:
 @config_option
 @reason_option
 def release(node: str, config: Path | None, reason: str) -> None:
-    """Return NODE to service after its repair: ends quarantine, claim and stop order."""
+    """Return NODE to service after its repair, so that jobs can run on it again."""
     _send(config, "release", {"node": node}, reason, "released: node {target}")
 
 

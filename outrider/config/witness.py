@@ -119,8 +119,8 @@ class WitnessSection(Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
     #: Maximum number of signals that a witness accepts per second, apart from steps and readings
     #: of GPUs. Then it answers 503, and agents send the signals later.
     signals_queue_max: int = 50_000
-    #: Half of the room for a witness's journal, compressed, in bytes. `status` warns if the room
-    #: lasts for less than a day. 0: no journal.
+    #: A witness's compressed journal takes up to twice this many bytes on disk. `status` warns if
+    #: that holds less than a day. 0: no journal.
     journal_bytes_max: int = 4 << 30
     #: Hours for which the journal is kept. What led to a confirmed incident is kept as long as the
     #: ledger has the incident, in up to `journal_bytes_max`. More than 0.

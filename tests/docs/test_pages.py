@@ -58,7 +58,7 @@ def test_metrics_that_are_mapped_to_conventions_exist() -> None:
     assert named and named <= METRICS.keys()
 
 
-@pytest.mark.parametrize("page", ["repair", "other-tools", "opentelemetry", "prometheus"])
+@pytest.mark.parametrize("page", ["repair", "other-tools", "opentelemetry", "prometheus", "../faq"])
 def test_examples_of_configuration_are_valid(page: str, tmp_path: Path) -> None:
     (block,) = re.findall(r"```toml\n(.*?)```", (DOCS / f"how-to/{page}.md").read_text(), re.S)
     (tmp_path / "site.toml").write_text(block)
