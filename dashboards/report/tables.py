@@ -42,7 +42,7 @@ def headline(report: Report) -> list[tuple[str, str]]:
         ("Time to detect", _durations(report.detection)),
         ("Time to recover", _durations(report.recovery)),
         ("Incidents", f"{report.incidents} confirmed, {alarms} among them"),
-        ("Coverage in the period", _period_coverage(report)),
+        ("Period coverage", _period_coverage(report)),
         ("Coverage now", report.coverage.headline() if report.coverage else "unknown"),
     ]
 

@@ -285,7 +285,7 @@ def check_senders(checked: CheckedNode) -> Iterator[CheckResult]:
         return
     reason = done.stderr.strip().rpartition("\n")[2]
     test = outrider_command("test", config=path)
-    if reason.startswith("ModuleNotFoundError"):
+    if "ModuleNotFoundError" in reason:
         yield CheckResult("deliverer", "unknown", f"it is not installed here: {reason}")
     elif done.returncode:
         fix = f"correct that target of [alerts], then send a test message: {test}"

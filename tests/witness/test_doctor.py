@@ -440,3 +440,16 @@ def test_checks_that_the_deliverer_can_use_its_targets(
     (result,) = doctor.check_senders(CheckedNode(read_config(path), None, None))
     assert result.state == state
     assert ("pager" if has_secret else "hook") in result.text
+
+
+@pytest.mark.real
+def test_fails_for_a_pager_whose_package_is_missing(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (tmp_path / "apprise.py").write_text("raise ModuleNotFoundError(name='apprise')")
+    monkeypatch.setenv("PYTHONPATH", str(tmp_path), prepend=os.pathsep)
+    write_secret(tmp_path / "urls", "json://127.0.0.1:9\n")
+    write_starter(path := tmp_path / "site.toml")
+    path.write_text(f'{path.read_text()}[[alerts.notify]]\nname = "pager"\nurl_file = "urls"\n')
+    (result,) = doctor.check_senders(CheckedNode(read_config(path), None, None))
+    assert result.state == "fail" and "outrider[notify]" in result.text

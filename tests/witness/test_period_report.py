@@ -23,6 +23,7 @@ from detectors.witness.history.recorder import HistoryRecorder
 from detectors.witness.ledger_writes import LedgerWrites
 from detectors.witness.metrics import Histograms, Metrics
 from detectors.witness.recent_state import RecentState
+from detectors.witness.service import STANDING_SECONDS
 from outrider.config.policy import Policy
 from outrider.config.security import SecuritySection, write_secret
 from outrider.config.site import read_config
@@ -271,3 +272,18 @@ async def test_reports_the_blind_spots_and_the_unrecorded_time_of_its_period(sit
 def test_spans_that_were_written_twice_count_once():
     span = CoverageSpan(begin=0, end=600, is_complete=True)
     assert period_coverage([span, span], 100, 1000).recorded_seconds == 500
+
+
+async def test_a_witness_samples_its_coverage_as_it_follows_the_ledger(witness, clock):
+    witness.clock = clock
+    began = clock.wall()
+    await witness.ledger.open()
+    try:
+        for _ in range(3):
+            await witness._read_controls()
+            clock.advance(STANDING_SECONDS + 1)
+    finally:
+        await witness.ledger.close()
+    watched = await witness.history.period_coverage(began, clock.wall())
+    assert watched.recorded_seconds == pytest.approx(2 * (STANDING_SECONDS + 1))
+    assert watched.complete_seconds == 0, "it watches no node"
