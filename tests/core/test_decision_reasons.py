@@ -59,10 +59,3 @@ def test_an_incident_records_the_rule_by_which_it_explains_another():
     cluster.run(5.0)
     (cause,) = cluster.council.open.values()
     assert cause.details.explains == {"job.rank_exit": "restart_ends_ranks"}
-
-
-def test_an_older_vote_that_arrives_late_does_not_replace_a_newer_one():
-    table = Cluster().council.vote_table
-    table.add(make_vote(t=5.0), 5.0)
-    ballot = table.add(make_vote(t=4.0, verdict=Verdict.CLEAR), 5.1)
-    assert ballot.votes["w1"][0].verdict is Verdict.FAULTY

@@ -7,6 +7,7 @@ from support.examples import examples
 from support.votes import make_vote
 
 from detectors.core.quorum import VETO_SECONDS, VIEW_FRESH_SECONDS, Ballot, Quorum, VoteOutcome
+from drills.harness.core_cluster import Cluster
 from outrider.incidents import Verdict, Vote, VoteDetails, WitnessView
 
 NAMES = ("w1", "w2", "w3", "w4", "w5")
@@ -165,3 +166,14 @@ def test_minority_cannot_raise_the_response(size: int, asked: list[str], decisiv
         ladder.index(response) >= ladder.index(tally.newest.response) for response in asked[:size]
     )
     assert behind >= size // 2 + 1
+
+
+def test_an_older_vote_that_arrives_late_does_not_replace_a_newer_one():
+    table = Cluster().council.vote_table
+    table.add(make_vote(t=5.0), 5.0)
+    ballot = table.add(make_vote(t=4.0, verdict=Verdict.CLEAR), 5.1)
+    assert ballot.votes["w1"][0].verdict is Verdict.FAULTY
+
+
+def test_half_of_the_witnesses_are_no_majority():
+    assert [Quorum(NAMES[:count]).needed for count in range(1, 6)] == [1, 2, 2, 3, 3]

@@ -2,9 +2,11 @@
 
 from typing import Any
 
+import msgspec
 import pytest
 from support.votes import make_vote
 
+from detectors.core.action_limits import Guard
 from detectors.core.council import Council
 from drills.harness.core_cluster import WITNESSES, Cluster, small_fleet
 from outrider.config.policy import Policy
@@ -369,3 +371,28 @@ def test_missing_approval_is_recorded_as_a_refusal() -> None:
     reported = len(driver.refused())
     driver.wait(600.0)
     assert len(driver.refused()) == reported, "recorded once"
+
+
+def restart_refusal(guard, now=0.0):
+    return guard.refuses(
+        "restart", incident="i1", fault="node.lost", jobs=["j1"], nodes=["n1"], now=now
+    )
+
+
+def test_the_most_careful_of_the_modes_of_site_and_job_applies():
+    policy = msgspec.convert({"mode": "act", "jobs": {"j1": {"mode": "observe"}}}, Policy)
+    assert restart_refusal(Guard(policy)).startswith("mode observe")
+
+
+def test_the_restart_after_the_last_allowed_one_is_refused():
+    guard = Guard(Policy(mode="act", job_restarts_max=2))
+    for now in (1.0, 2.0):
+        assert restart_refusal(guard, now) is None
+        guard.count(["j1"], ["n1"], now)
+    assert restart_refusal(guard, 3.0).startswith("limit: j1")
+
+
+def test_a_pause_holds_under_the_next_leader():
+    successor = Guard(Policy(mode="act"))
+    successor.restore(Guard(Policy(mode="act"), paused=True).snapshot())
+    assert restart_refusal(successor).startswith("paused")
