@@ -207,6 +207,7 @@ class JobController:
             is_down=self.outages.is_down(state),
             is_given_up=self.outages.is_given_up(state),
             is_starting=is_starting,
+            lacks_nodes_until=_description_due_t(state),
             phase_seconds=self._phase_seconds(state, stop, is_starting),
             start_seconds=self.starts.longest_seconds.get(state.name)
             if state.phase in (None, "init", "compile", "train")
@@ -366,7 +367,12 @@ class JobController:
         if not (nodes := taken_out(incident)):
             return False
         if state.job.attempt != state.attempt:
-            return now < state.began_t + CAUSE_SECONDS
+            return now < _description_due_t(state)
         has_order = self._recovery.newest_restart(state) is not None  # it may move to these nodes
         is_elsewhere = state.node_ranks.keys().isdisjoint(nodes)
         return is_elsewhere and not has_order and not self.outages.is_down(state)
+
+
+def _description_due_t(state: JobState) -> float:
+    """Return until when the nodes of a job's present attempt are waited for; 0: they are known."""
+    return 0.0 if state.job.attempt == state.attempt else state.began_t + CAUSE_SECONDS

@@ -75,6 +75,7 @@ class JobFacts:
         stop: why it makes no progress, as most witnesses see it; None: they see no reason.
         is_down: it has an outage; `is_given_up`: no one wants this attempt back.
         is_starting: it has not finished a step yet.
+        lacks_nodes_until: until when the description that names its nodes is waited for.
         phase_seconds: the limit of its present phase.
         start_seconds: its slowest start so far; None: unknown, or it neither starts nor trains.
         scheduled: what its scheduler says; None: nothing.
@@ -100,6 +101,7 @@ class JobFacts:
     is_down: bool = False
     is_given_up: bool = False
     is_starting: bool = False
+    lacks_nodes_until: float = 0.0
     phase_seconds: float = 0.0
     start_seconds: float | None = None
     scheduled: ScheduledJob | None = None
@@ -363,6 +365,9 @@ def _is_down(facts: JobFacts) -> Finding | None:
     elif not facts.fault and facts.now < facts.since + CAUSE_SECONDS:
         why = "Its witnesses are confirming the cause"
         return Finding(Lifecycle.RECOVERING, RESTARTING, why, until=facts.since + CAUSE_SECONDS)
+    elif facts.now < facts.lacks_nodes_until:
+        why = "Its witnesses are finding out on which nodes it ran"
+        return Finding(Lifecycle.RECOVERING, RESTARTING, why, until=facts.lacks_nodes_until)
     why = f"No restart is ordered for {facts.fault}" if facts.fault else ""
     return Finding(
         Lifecycle.FAILED, "not_ordered", why or "No open incident asks for a restart", facts.advice

@@ -15,6 +15,8 @@ from outrider.recovery.failure_record import FailureRecord, NodeFailure, Relocat
 from outrider.signals import Subject
 
 NAMED: Final = "node.repeated_failures"
+#: A rank that fails sooner after its start has not been waiting for a peer, seconds.
+PEER_WAIT_SECONDS: Final = 10.0
 
 
 class NodeSuspects:
@@ -45,7 +47,9 @@ class NodeSuspects:
         # when they have waited for it. Then the one node that is new to the job counts.
         is_unseen = len(newcomers) == 1 and not state.job.launcher and node not in newcomers
         if is_unseen:
-            is_unseen = state.rank_phase.keys().isdisjoint(state.node_ranks.get(min(newcomers), ()))
+            ranks = state.node_ranks.get(min(newcomers), ())
+            has_waited = now - state.began_t >= PEER_WAIT_SECONDS
+            is_unseen = has_waited and state.rank_phase.keys().isdisjoint(ranks)
         record = self._planner.records.setdefault(state.name, FailureRecord())
         record.window_seconds = window_seconds
         failure = NodeFailure(
