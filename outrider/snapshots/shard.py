@@ -20,7 +20,7 @@ import math
 import mmap
 import struct
 import sys
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final, NamedTuple, TypedDict
@@ -33,6 +33,7 @@ _LENGTH: Final = struct.Struct("<Q")
 _ALIGN: Final = 64
 #: In large shards, so that the tensors stay in their places while the header changes a little.
 _ALIGN_LARGE: Final = 4096
+_LARGE_HEADER_BYTES: Final = 1 << 16
 _DTYPES: Final = {
     "F64": "float64",
     "F32": "float32",
@@ -110,13 +111,60 @@ class PlacedTensor:
     size: int
 
 
+class TensorSpec(NamedTuple):
+    """A tensor without its values."""
+
+    name: str
+    dtype: Any
+    shape: tuple[int, ...]
+
+
+class Placement(NamedTuple):
+    """Where a tensor goes, in bytes from the end of the header."""
+
+    name: str
+    dtype: Any
+    shape: tuple[int, ...]
+    offset: int
+    size: int
+
+
+class Section(NamedTuple):
+    """The tensors whose elements have the same width.
+
+    Attributes:
+        specs: as they were given; `placements` is ordered by name.
+        entries: their part of the header.
+    """
+
+    specs: list[TensorSpec]
+    start: int
+    end: int
+    placements: list[Placement]
+    entries: bytes
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ShardLayout:
-    """A shard except the tensors' bytes: length and header, and where each tensor goes."""
+    """A shard except the tensors' bytes: length and header, and where each tensor goes.
+
+    Attributes:
+        sources: the tensor of each placement.
+    """
 
     head: bytes
-    tensors: tuple[PlacedTensor, ...]
+    placements: Sequence[Placement]
+    sources: Sequence[Any]
     total_bytes: int
+
+    @property
+    def tensors(self) -> tuple[PlacedTensor, ...]:
+        """Each tensor with its place in the shard."""
+        start = len(self.head)
+        return tuple(
+            PlacedTensor(name=place.name, tensor=tensor, at=start + place.offset, size=place.size)
+            for place, tensor in zip(self.placements, self.sources, strict=True)
+        )
 
 
 def lay_out(tree: StateDict, facts: ShardFacts | None = None) -> ShardLayout:
@@ -130,47 +178,94 @@ def lay_out(tree: StateDict, facts: ShardFacts | None = None) -> ShardLayout:
         SnapshotError: a value that could not be read back without executing code.
     """
     tensors: StateDict = {}
-    skeleton = _encode(tree, "", tensors)
-    about = {"facts": facts, "digest": digest_kind()} if facts else {"facts": {}}
-    return lay_out_plain(tensors, {"outrider": json.dumps({"tree": skeleton, **about})})
+    skeleton = encode(tree, "", tensors)
+    return lay_out_plain(tensors, metadata_of(json.dumps(skeleton), facts))
 
 
 def lay_out_plain(tensors: StateDict, metadata: dict[str, str]) -> ShardLayout:
     """Lay out a safetensors file of these tensors. Raises SnapshotError for an unknown type."""
-    ordered = sorted(tensors.items(), key=lambda item: (-item[1].element_size(), item[0]))
-    header: dict[str, object] = {"__metadata__": metadata}
-    at = 0
-    offsets = []
-    for name, tensor in ordered:
-        size = tensor.numel() * tensor.element_size()
-        header[name] = {
-            "dtype": _code(name, tensor.dtype),
-            "shape": list(tensor.shape),
-            "data_offsets": [at, at + size],
+    return assemble(place(specs_by_width(tensors)), tensors, metadata)
+
+
+def metadata_of(tree_json: str, facts: ShardFacts | None) -> dict[str, str]:
+    """Return the metadata of a shard whose encoded tree is given."""
+    about = json.dumps({"facts": facts, "digest": digest_kind()} if facts else {"facts": {}})
+    return {"outrider": f'{{"tree": {tree_json}, {about[1:]}'}
+
+
+def specs_by_width(tensors: StateDict) -> dict[int, list[TensorSpec]]:
+    """Return the specs of tensors, by the bytes of one element."""
+    specs: dict[int, list[TensorSpec]] = {}
+    for name, tensor in tensors.items():
+        spec = TensorSpec(name, tensor.dtype, tuple(tensor.shape))
+        specs.setdefault(tensor.element_size(), []).append(spec)
+    return specs
+
+
+def place(specs: dict[int, list[TensorSpec]], earlier: Sequence[Section] = ()) -> list[Section]:
+    """Return the sections of a shard, widest first; those of `earlier` that fit are used again."""
+    sections = []
+    start = 0
+    for width, of_width in sorted(specs.items(), reverse=True):
+        fitting = (known for known in earlier if known.start == start and known.specs == of_width)
+        sections.append(next(fitting, None) or _new_section(of_width, width, start))
+        start = sections[-1].end
+    return sections
+
+
+def _new_section(specs: list[TensorSpec], width: int, start: int) -> Section:
+    placements = []
+    entries = {}
+    end = start
+    for name, dtype, shape in sorted(specs, key=lambda spec: spec.name):
+        size = math.prod(shape) * width
+        placements.append(Placement(name, dtype, shape, end, size))
+        entries[name] = {
+            "dtype": _code(name, dtype),
+            "shape": shape,
+            "data_offsets": [end, end + size],
         }
-        offsets.append((name, tensor, at, size))
-        at += size
-    text = json.dumps(header).encode()
-    text += b" " * (-(len(text) + _LENGTH.size) % (_ALIGN if at < _PIECE_BYTES else _ALIGN_LARGE))
-    start = _LENGTH.size + len(text)
-    placed = tuple(
-        PlacedTensor(name=name, tensor=tensor, at=start + offset, size=size)
-        for name, tensor, offset, size in offsets
+        end += size
+    return Section(specs, start, end, placements, json.dumps(entries)[1:-1].encode())
+
+
+def assemble(
+    sections: Sequence[Section], tensors: StateDict, metadata: dict[str, str]
+) -> ShardLayout:
+    """Return the layout of a file with these sections, whose tensors are given by name."""
+    first = json.dumps({"__metadata__": metadata})[:-1].encode()
+    text = b", ".join([first, *(section.entries for section in sections)])
+    data_bytes = sections[-1].end if sections else 0
+    is_large = data_bytes >= _PIECE_BYTES or len(text) >= _LARGE_HEADER_BYTES
+    padding = -(_LENGTH.size + len(text) + 1) % (_ALIGN_LARGE if is_large else _ALIGN)
+    head = b"".join([_LENGTH.pack(len(text) + 1 + padding), text, b"}", b" " * padding])
+    placements = [placement for section in sections for placement in section.placements]
+    return ShardLayout(
+        head=head,
+        placements=placements,
+        sources=[tensors[placement.name] for placement in placements],
+        total_bytes=len(head) + data_bytes,
     )
-    return ShardLayout(head=_LENGTH.pack(len(text)) + text, tensors=placed, total_bytes=start + at)
+
+
+def target_of(placement: Placement, memory: mmap.mmap, data_start: int) -> Any:
+    """Return the tensor at a placement, in a shard whose header ends at `data_start`."""
+    import torch
+
+    if not placement.size:
+        return torch.empty(placement.shape, dtype=placement.dtype, device="cpu")
+    offset = data_start + placement.offset
+    raw = torch.frombuffer(memory, dtype=torch.uint8, count=placement.size, offset=offset)
+    return raw.view(placement.dtype).view(placement.shape)
 
 
 def copy_pairs(layout: ShardLayout, memory: mmap.mmap, start: int) -> Iterator[tuple[Any, Any]]:
     """Write the head, and yield (tensor in memory, tensor of the job) to copy."""
-    import torch
-
-    memory[start : start + len(layout.head)] = layout.head
-    for placed in layout.tensors:
-        if placed.size:
-            raw = torch.frombuffer(
-                memory, dtype=torch.uint8, count=placed.size, offset=start + placed.at
-            )
-            yield raw.view(placed.tensor.dtype).view(placed.tensor.shape), placed.tensor
+    data_start = start + len(layout.head)
+    memory[start:data_start] = layout.head
+    for placement, source in zip(layout.placements, layout.sources, strict=True):
+        if placement.size:
+            yield target_of(placement, memory, data_start), source
 
 
 def checksums(
@@ -300,7 +395,7 @@ def _code(name: str, dtype: Any) -> str:
     return code
 
 
-def _encode(value: Any, name: str, tensors: StateDict) -> Any:
+def encode(value: Any, name: str, tensors: StateDict) -> Any:
     """Return the value as JSON, with its tensors moved to `tensors`.
 
     What JSON cannot express becomes a dict whose key starts with '$'.
@@ -311,7 +406,7 @@ def _encode(value: Any, name: str, tensors: StateDict) -> Any:
     if isinstance(value, dict):
         return _encode_dict(value, name, tensors)
     if isinstance(value, list | tuple):
-        items = [_encode(inner, f"{name}/{index}", tensors) for index, inner in enumerate(value)]
+        items = [encode(inner, f"{name}/{index}", tensors) for index, inner in enumerate(value)]
         return items if isinstance(value, list) else {"$tuple": items}
     if isinstance(value, bytes | bytearray):
         return {"$bytes": value.hex()}
@@ -335,7 +430,7 @@ def _encode_part(value: Any, name: str, tensors: StateDict) -> Any:
         offset = part_offset(value.shape, value.device_mesh, value.placements)
     except ValueError as error:
         raise SnapshotError(f"{name}: {error}") from None
-    local = _encode(value._local_tensor, name, tensors)
+    local = encode(value._local_tensor, name, tensors)
     return {
         "$part": local.get("$tensor", local),
         "shape": list(value.shape),
@@ -349,7 +444,7 @@ def _encode_subclass(value: Any, name: str, tensors: StateDict) -> Any:
     parts = {key: getattr(value, key) for key in keys}
     return {
         "$subclass": [type(value).__module__, type(value).__name__],
-        "of": _encode([parts, context, tuple(value.shape), value.stride()], name, tensors),
+        "of": encode([parts, context, tuple(value.shape), value.stride()], name, tensors),
     }
 
 
@@ -378,14 +473,21 @@ def part_offset(shape: Any, mesh: Any, placements: Any) -> tuple[int, ...]:
     return tuple(compute_local_shape_and_global_offset(shape, mesh, placements)[1])
 
 
+def has_plain_keys(value: dict[Any, Any]) -> bool:
+    """Return whether a dict is encoded as a JSON object with the same keys."""
+    return all(isinstance(key, str) and not key.startswith("$") for key in value)
+
+
+def join_name(name: str, key: str) -> str:
+    """Return the name of an item of such a dict."""
+    return f"{name}/{key}" if name else key
+
+
 def _encode_dict(value: dict[Any, Any], name: str, tensors: StateDict) -> Any:
-    if all(isinstance(key, str) and not key.startswith("$") for key in value):
-        return {
-            key: _encode(inner, f"{name}/{key}" if name else key, tensors)
-            for key, inner in value.items()
-        }
+    if has_plain_keys(value):
+        return {key: encode(inner, join_name(name, key), tensors) for key, inner in value.items()}
     pairs = [
-        [_encode(key, name, tensors), _encode(inner, f"{name}/{key}", tensors)]
+        [encode(key, name, tensors), encode(inner, f"{name}/{key}", tensors)]
         for key, inner in value.items()
     ]
     return {"$map": pairs}

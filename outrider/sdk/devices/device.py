@@ -15,6 +15,7 @@ import contextlib
 import math
 import time
 import weakref
+from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator
 from typing import Any, Final, Protocol
 
@@ -180,13 +181,8 @@ class CpuDevice:
         return contextlib.nullcontext()
 
     def launch(self, pairs: Iterable[tuple[Any, Any]]) -> None:
-        import torch
-
         both = list(pairs)
-        if both:
-            # One call, so that the interpreter's lock is free for the training thread meanwhile.
-            with torch.no_grad():
-                torch._foreach_copy_([target for target, _ in both], [one for _, one in both])
+        _copy_all([target for target, _ in both], [source for _, source in both])
 
     def finish(self) -> None:
         return None
@@ -300,16 +296,18 @@ class StreamDevice:
             yield
 
     def launch(self, pairs: Iterable[tuple[Any, Any]]) -> None:
-        import torch
-
-        with self.reading(), torch.no_grad():
+        by_device: defaultdict[Any, tuple[list[Any], list[Any]]] = defaultdict(lambda: ([], []))
+        for target, source in pairs:
+            targets, sources = by_device[source.device]
+            targets.append(target)
+            sources.append(source)
+        for device in by_device:
+            if device.type != "cpu" and device not in self._streams:
+                raise SnapshotError(f"a tensor is on {device}, where the model was not at `attach`")
+        with self.reading():
             try:
-                for target, source in pairs:
-                    if not source.is_cpu and source.device not in self._streams:
-                        raise SnapshotError(
-                            f"a tensor is on {source.device}, where the model was not at `attach`"
-                        )
-                    target.copy_(source, non_blocking=not source.is_cpu)
+                for device, (targets, sources) in by_device.items():
+                    _copy_all(targets, sources, non_blocking=device.type != "cpu")
             finally:
                 for stream in self._streams.values():
                     stream.end_copy()
@@ -322,6 +320,15 @@ class StreamDevice:
     def finish(self) -> None:
         if not Mark((one, one.copied) for one in self._streams.values()).wait(_COPY_SECONDS_MAX):
             raise SnapshotError("the device is not responding: the copy was abandoned")
+
+
+def _copy_all(targets: list[Any], sources: list[Any], *, non_blocking: bool = False) -> None:
+    """Copy in one call, so that the interpreter's lock is free for the training meanwhile."""
+    import torch
+
+    if targets:
+        with torch.no_grad():
+            torch._foreach_copy_(targets, sources, non_blocking=non_blocking)
 
 
 @contextlib.contextmanager

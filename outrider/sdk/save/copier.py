@@ -15,7 +15,7 @@ import json
 import sys
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from dataclasses import replace
 from typing import Any, Final
 
@@ -36,8 +36,9 @@ from outrider.sdk.state.training_state import TrainingState
 from outrider.sdk.watch.progress import Boundary, Progress
 from outrider.snapshots.errors import SnapshotError
 from outrider.snapshots.layout import job_folder
+from outrider.snapshots.layout_cache import LayoutCache, TargetCache
 from outrider.snapshots.manifest import RankFacts, ShardFacts
-from outrider.snapshots.shard import ShardLayout, StateDict, copy_pairs, lay_out
+from outrider.snapshots.shard import ShardLayout, StateDict
 
 #: A longer data position is in the shard only, not in the MANIFEST, which operators read.
 _DATA_TEXT_MAX: Final = 4096
@@ -122,7 +123,9 @@ class Copier:
         #: By half, the `taken_ns` of the last copy that was begun in it.
         self._begun_ns: dict[int, int] = {}
         #: By half: name, offset and version of the buffers in it, which need no new copy.
-        self._buffers: dict[int, set[tuple[str, int, int | None]]] = {}
+        self._buffers: dict[int, set[tuple[str, int, int]]] = {}
+        self._layouts = LayoutCache()
+        self._targets: dict[int, TargetCache] = {}
         #: The last copy that is complete, but of a doubted step.
         self._doubted: Label | None = None
         self.requested = ""
@@ -194,6 +197,7 @@ class Copier:
         with self._pin_lock:
             self._area = area
             self._buffers = {}
+            self._targets = {}
             self._begun_ns = {}
 
     def _without_earlier_run(self, area: CopyArea) -> CopyArea:
@@ -398,12 +402,13 @@ class Copier:
         label = self._begin(area, boundary.step, layout, cause)
         half = label.half
         versions = self._state.buffer_versions()
-        tensors = {(one.name, one.at, versions.get(one.name)): one for one in layout.tensors}
-        present = self._buffers.pop(half, ())
-        changed = tuple(one for key, one in tensors.items() if key not in present)
-        self._device.launch(
-            copy_pairs(replace(layout, tensors=changed), area.memory, area.start(half))
-        )
+        buffers = {
+            (place.name, len(layout.head) + place.offset, versions[place.name])
+            for place in layout.placements
+            if place.name in versions
+        }
+        unchanged = {name for name, _, _ in buffers.intersection(self._buffers.pop(half, ()))}
+        self._launch(layout, area, half, without=unchanged)
         if on_launched is None:
             self._device.finish()
         try:
@@ -418,8 +423,23 @@ class Copier:
             self._is_untouched(boundary, motion)  # only the optimizer was ordered after the copy
         self._check_values(boundary, layout, area.view(label), ignored)
         whole = self._complete(area, label)
-        self._buffers[half] = {key for key in tensors if key[0] in versions}
+        self._buffers[half] = buffers
         return whole
+
+    def _launch(
+        self, layout: ShardLayout, area: CopyArea, half: int, without: Collection[str] = ()
+    ) -> None:
+        """Begin to copy the tensors into a half, except those that are named."""
+        if half not in self._targets:
+            self._targets[half] = TargetCache(area.memory, area.start(half))
+        targets = self._targets[half].prepare(layout)
+        self._device.launch(
+            (target, source)
+            for place, target, source in zip(
+                layout.placements, targets, layout.sources, strict=True
+            )
+            if place.size and place.name not in without
+        )
 
     def _is_untouched(
         self, boundary: Boundary, motion: int, ignored: tuple[Role, ...] = ()
@@ -484,7 +504,7 @@ class Copier:
             return None
         label = self._begin(area, step, layout, cause)
         self._buffers.pop(label.half, None)  # their versions are the host's
-        self._device.launch(copy_pairs(layout, area.memory, area.start(label.half)))
+        self._launch(layout, area, label.half)
         self._device.finish()
         if left.touched.is_reached():
             return None
@@ -645,7 +665,7 @@ class Copier:
             facts["frozen"] = frozen
         if fragments := self._state.fragments:
             facts["fragments"] = fragments
-        return lay_out(tree, facts)
+        return self._layouts.lay_out(tree, facts)
 
 
 def _with_margin(size: int) -> int:

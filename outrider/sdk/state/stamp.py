@@ -12,6 +12,7 @@ optimizer runs. Any other change is found by comparing with a stamp from the ste
 
 import ctypes
 from collections.abc import Iterable, Iterator, Mapping, Sequence
+from itertools import chain
 from typing import Any, Final, Literal, NamedTuple
 
 from outrider.sdk.state.frozen import tensor_bytes
@@ -106,10 +107,11 @@ class StateStamp:
         self, layout: ShardLayout, copy: memoryview, ignored: Iterable[Role] = ()
     ) -> str:
         """Compare the samples with a finished copy. It reads them on the current stream."""
+        sampled = {sample.address for sample in self._samples}
         starts = {
-            (tensor.tensor.data_ptr(), min(tensor.size, _SAMPLE_BYTES)): tensor.at
-            for tensor in layout.tensors
-            if tensor.tensor.is_contiguous()
+            (tensor.data_ptr(), min(place.size, _SAMPLE_BYTES)): len(layout.head) + place.offset
+            for place, tensor in zip(layout.placements, layout.sources, strict=True)
+            if tensor.data_ptr() in sampled and tensor.is_contiguous()
         }
         for sample in self._samples:
             if sample.role not in ignored:
@@ -122,8 +124,15 @@ class StateStamp:
 
 def tensors_in(values: Iterable[Any]) -> list[Any]:
     """Return the tensors among these values, and in their lists and dicts."""
+    items = list(values)
+    kinds = set(map(type, items))
+    # An optimizer's state has thousands of values, but few types.
+    if all(hasattr(kind, "data_ptr") for kind in kinds):
+        return items
+    if kinds == {dict}:
+        return tensors_in(chain.from_iterable(map(dict.values, items)))
     found = []
-    for value in values:
+    for value in items:
         if hasattr(value, "data_ptr"):
             found.append(value)
         elif isinstance(value, dict):
@@ -143,17 +152,18 @@ def _begins_with(now: Sequence[object], before: Sequence[object]) -> bool:
 
 def _plain(tensors: Sequence[Any]) -> Sequence[Any]:
     """Return the tensors that have the memory: a DTensor's local part, a subclass's inner ones."""
-    if not any(hasattr(kind, "__tensor_flatten__") for kind in set(map(type, tensors))):
+    wrappers = {kind for kind in set(map(type, tensors)) if hasattr(kind, "__tensor_flatten__")}
+    if not wrappers:
         return tensors
     found: list[Any] = []
     for tensor in tensors:
-        if hasattr(tensor, "_local_tensor"):
-            found += _plain([tensor._local_tensor])
-        elif hasattr(tensor, "__tensor_flatten__"):
-            found += _plain([getattr(tensor, key) for key in tensor.__tensor_flatten__()[0]])
-        else:
+        if type(tensor) not in wrappers:
             found.append(tensor)
-    return found
+        elif (local := getattr(tensor, "_local_tensor", None)) is not None:
+            found.append(local)
+        else:
+            found += [getattr(tensor, key) for key in tensor.__tensor_flatten__()[0]]
+    return _plain(found)
 
 
 def _addresses(tensors: Sequence[Any]) -> list[int]:
