@@ -5,13 +5,18 @@ from typing import Final
 
 from outrider.config.agent import AgentSection
 from outrider.config.plan import PlanSection
-from outrider.snapshots.copy_intervals import copy_cost_seconds, copy_interval, interval_for
+from outrider.snapshots.copy_intervals import (
+    SIDE_THREAD_SHARE,
+    copy_cost_seconds,
+    copy_interval,
+    interval_for,
+)
 
 #: Assumed speeds of one rank, bytes a second: from its GPU to the host, and into the agent's store.
 DEVICE_SPEED: Final = 25e9
 HOLDING_SPEED: Final = 2e9
 #: Assumed Python time of one copy; that of about 2,000 tensors.
-PYTHON_SECONDS: Final = 0.1
+PYTHON_SECONDS: Final = 0.04
 #: Assumed share of a step that passes before its optimizer.
 FREE_SHARE: Final = 0.9
 
@@ -41,7 +46,7 @@ def copy_figures(section: PlanSection) -> CopyFigures | None:
     cost_seconds = copy_cost_seconds(copy_seconds, FREE_SHARE * step_seconds, PYTHON_SECONDS)
     round_seconds = node_bytes / AgentSection().copies_bytes_per_second if has_partner else 0.0
     stay_seconds = min(round_seconds, rank_bytes / HOLDING_SPEED)
-    copied_every = copy_interval(cost_seconds, stay_seconds, step_seconds)
+    copied_every = copy_interval(cost_seconds, stay_seconds, step_seconds, SIDE_THREAD_SHARE)
     sent_every = max(copied_every, interval_for(round_seconds, step_seconds))
     # Two of its own, two of a partner, and two that are held for a slow network.
     copies_kept = 2 + 2 * has_partner + 2 * (sent_every > copied_every)
@@ -54,7 +59,7 @@ def copy_figures(section: PlanSection) -> CopyFigures | None:
     return CopyFigures(
         copied_every=copied_every,
         sent_every=sent_every if has_partner else None,
-        overhead=cost_seconds / (copied_every * step_seconds),
+        overhead=SIDE_THREAD_SHARE + cost_seconds / (copied_every * step_seconds),
         host_bytes_per_node=copies_kept * node_bytes,
         network_bytes_per_s_per_node=has_partner * node_bytes / (sent_every * step_seconds),
         killed_rank_steps=steps_lost(copied_every, copy_seconds),

@@ -8,14 +8,20 @@ which are left out while there is none.
 import collections
 import math
 import resource
-from typing import Final
+from typing import Any, Final
 
-from outrider.snapshots.copy_intervals import share_for_copies
+from outrider.snapshots.copy_intervals import SIDE_THREAD_SHARE, share_for_copies
 
 #: What copies may cost at first, while their interval is not known yet.
 FIRST_SECONDS = 2.0
 #: Time constant of the measured shares.
 _AVERAGED_SECONDS: Final = 600.0
+#: Other devices may copy on the calling thread, whose processor time then is not Python's.
+_GPU_TYPES: Final = ("cuda", "xpu")
+#: The longest pause between two checks of the side thread, as a multiple of the shortest.
+_PAUSE_FACTOR_MAX: Final = 5
+#: Weight of the newest check in the average of their times.
+_NEWEST_CHECK: Final = 0.05
 
 
 class OverheadBudget:
@@ -78,6 +84,36 @@ class OverheadBudget:
         self._settled_at = now
 
 
-def python_seconds() -> float:
-    """Return the calling thread's time in user mode; it does not hold the GIL in the kernel."""
-    return resource.getrusage(resource.RUSAGE_THREAD).ru_utime
+class CheckPace:
+    """Spaces the side thread's routine checks, so that they cost `SIDE_THREAD_SHARE` at most.
+
+    Args:
+        poll_seconds: the shortest pause.
+    """
+
+    def __init__(self, poll_seconds: float) -> None:
+        self._poll_seconds = poll_seconds
+        self._total_seconds = 0.0
+        self._check_seconds = 0.0
+
+    def pause_seconds(self, total_seconds: float) -> float:
+        """Return the pause after a check, given the thread's Python time since it began."""
+        longest = _PAUSE_FACTOR_MAX * self._poll_seconds
+        # Bounded, or one check that made a copy would slow hundreds down.
+        newest = min(total_seconds - self._total_seconds, longest)
+        self._total_seconds = total_seconds
+        self._check_seconds += _NEWEST_CHECK * (newest - self._check_seconds)
+        return max(self._poll_seconds, min(self._check_seconds / SIDE_THREAD_SHARE, longest))
+
+
+def is_gpu(device: Any) -> bool:
+    """Return whether this `torch.device` is a GPU; None stands for the CPU."""
+    return device is not None and device.type in _GPU_TYPES
+
+
+def python_seconds(device: Any) -> float:
+    """Return for how long the calling thread has competed with the launching of kernels.
+
+    That is its time in user mode beside a GPU; the kernel's goes into allocating memory.
+    """
+    return resource.getrusage(resource.RUSAGE_THREAD).ru_utime if is_gpu(device) else 0.0

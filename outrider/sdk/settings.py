@@ -120,7 +120,8 @@ class Limits:
     """Time limits of the side thread.
 
     Attributes:
-        poll_seconds: interval of its checks. With 20 ms a copy follows its cause by 20 ms at worst.
+        poll_seconds: interval of its checks. Beside a GPU that trains undisturbed it is up to five
+            times as long, to keep the budget of overhead.
         stall_steps: no finished step for this many median steps is a stall. Below 2 every slow step
             would be one.
         stall_seconds: the least duration of a stall. A shorter one would make a copy at each hiccup

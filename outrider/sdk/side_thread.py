@@ -1,4 +1,4 @@
-"""The side thread of a rank: checks every 20 ms, also while the training thread is blocked.
+"""The side thread of a rank: checks every 20 to 100 ms, also while the training is blocked.
 
 It executes the agent's commands, detects a stall, an exception and SIGTERM, makes copies of the
 state, has them written, and ends the process when that is ordered. Python's signal handlers cannot
@@ -63,6 +63,8 @@ _CLOSE_SECONDS: Final = 1.0
 _AREA_CHECK_SECONDS: Final = 60.0
 #: A script with its own handler that still trains this long after SIGTERM was not stopped by it.
 _TRAINS_ON_SECONDS: Final = 60.0
+#: One command is often followed by another. For this long after it no check is put off.
+_ALERT_SECONDS: Final = 60.0
 #: The files of the agent's answer, in the order of their descriptors.
 _FILES: Final = ("progress", "copy", "previous")
 
@@ -387,6 +389,8 @@ class SideThread(threading.Thread):
         #: The step at which a stall was copied.
         self._stall_copied_step = -1
         self._check_area_at = 0.0
+        self._pace = overhead.CheckPace(self._limits.poll_seconds)
+        self._alert_until = 0.0
         self._has_other_nodes = self._identity.world > local_ranks()
 
     @property
@@ -446,7 +450,7 @@ class SideThread(threading.Thread):
                 f"OUTRIDER_SNAPSHOTS={root}: {why}: no snapshot will be written; training goes on",
             )
         while not self._finished(time.monotonic()):
-            self.wake.wait(self._limits.poll_seconds)
+            self.wake.wait(self._pause_seconds(time.monotonic()))
             self.wake.clear()
             try:
                 self._check(time.monotonic())
@@ -454,6 +458,14 @@ class SideThread(threading.Thread):
                 warn_once("side", f"error in monitoring, training goes on: {error!r}")
         self._send_last_events()
         self._release_previous()
+
+    def _pause_seconds(self, now: float) -> float:
+        """Charge this thread's time to the budget; return how long to wait for the next check."""
+        total_seconds = overhead.python_seconds(self._copier.steps.device.first)
+        self._context.budget.side_thread_seconds = total_seconds
+        routine = self._pace.pause_seconds(total_seconds)
+        is_calm = self._situation == "running" and self._alert_until <= now < self._stop_at
+        return routine if is_calm and self._progress.finished >= 0 else self._limits.poll_seconds
 
     def _finished(self, now: float) -> bool:
         """Return whether `stop` was called and nothing is left to do or to send."""
@@ -492,7 +504,6 @@ class SideThread(threading.Thread):
             self._follow_sigterm(self._sigterm_t, now)
         elif self._hold_until is not None:
             self._release_failed(self._hold_until, now)
-        self._context.budget.side_thread_seconds = overhead.python_seconds()
         self._write_page(now)
 
     # The agent.
@@ -589,6 +600,7 @@ class SideThread(threading.Thread):
         command = self._page.command(self._ack)
         if command is None:
             return
+        self._alert_until = now + _ALERT_SECONDS
         self._ack = command.number
         self._ack_state = "failed"  # if it raises
         match command.command:

@@ -4,6 +4,8 @@ from typing import Final
 
 #: Largest share of the training's time that the SDK's threads and copies may cost.
 OVERHEAD_SHARE: Final = 0.01
+#: The part of it that the side thread takes at most, unless its checks are too slow for that.
+SIDE_THREAD_SHARE: Final = 0.004
 #: The longest interval, in steps.
 INTERVAL_MAX: Final = 1024
 

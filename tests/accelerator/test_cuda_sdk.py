@@ -1,15 +1,21 @@
 """What only torch's CUDA build shows of the SDK: times of copies, and the driver's lock."""
 
+import math
 from pathlib import Path
 
 import pytest
 import stub_control
 import torch
+import torch.distributed as dist
 from device_steps import eventually, in_thread
 from either_device import CountingJob
+from torch.distributed.tensor import DTensor, Replicate, Shard
 
+from outrider.protocol.progress_page import CommandWriter
 from outrider.sdk import overhead
 from outrider.snapshots.copy_intervals import OVERHEAD_SHARE
+from outrider.snapshots.layout_cache import LayoutCache
+from outrider.snapshots.shard import lay_out
 
 pytestmark = pytest.mark.real
 
@@ -65,3 +71,34 @@ def test_steps_and_their_copies_ask_no_event_under_the_interpreters_lock(tmp_pat
     assert list(map(stub_control.calls_with_gil, calls)) == [0, 0, 0, 0]
     torch.cuda.current_stream().record_event().query()
     assert stub_control.calls_with_gil("cudaEventQuery") == 1, "torch's own call keeps the lock"
+
+
+def test_the_side_thread_is_charged_and_puts_off_routine_checks_only(tmp_path: Path) -> None:
+    job = CountingJob(tmp_path)
+    side = job.run._side
+    job.step()
+    eventually(lambda: job.run._budget.side_thread_seconds > 0)
+    job.run.close()
+    side._stop_at = math.inf
+    side._pace.pause_seconds = lambda _: 0.1
+    assert side._pause_seconds(1000.0) == 0.1
+    CommandWriter(job.run._progress.memory).write("drop")
+    side._execute_command(1000.0)
+    assert [side._pause_seconds(now) for now in (1001.0, 2000.0)] == [0.02, 0.1]
+    side._situation = "stalled"
+    assert side._pause_seconds(2000.0) == 0.02
+
+
+def test_a_cached_layout_follows_the_placements_of_dtensors() -> None:
+    dist.init_process_group("nccl", store=dist.HashStore(), rank=1, world_size=2)
+    mesh = dist.init_device_mesh("cuda", (2,))
+    layouts = LayoutCache()
+    heads = set()
+    for placement in (Shard(0), Shard(0), Shard(1), Replicate()):
+        tree = {
+            str(number): DTensor.from_local(torch.empty(4, 4, device="cuda"), mesh, [placement])
+            for number in range(20)
+        }
+        heads.add(head := layouts.lay_out(tree).head)
+        assert head == lay_out(tree).head
+    assert len(heads) == 3

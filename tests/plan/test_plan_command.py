@@ -171,7 +171,7 @@ def test_a_slow_network_sets_the_steps_that_a_lost_node_costs() -> None:
     assert copies["network_bytes_per_s_per_node"] == pytest.approx(node_bytes / (16 * 8.7))
 
 
-@pytest.mark.parametrize(("step_seconds", "every"), [(20, 1), (1, 16), (0.25, 256)])
+@pytest.mark.parametrize(("step_seconds", "every"), [(20, 1), (1, 8), (0.25, 256)])
 def test_short_steps_are_copied_as_often_as_the_budget_allows(step_seconds, every) -> None:
     copies = run(f"--gpus 8 --parameters 8e9 --step-seconds {step_seconds}")["copies"]
     assert copies["copied_every"] == every

@@ -158,7 +158,7 @@ def test_a_run_ends_only_when_its_threads_have_left_torch(job, monkeypatch, busy
 
 def test_a_step_carries_the_overhead_and_what_a_fault_would_cost(tmp_path, monkeypatch):
     monkeypatch.setattr(overhead, "FIRST_SECONDS", 600.0)
-    monkeypatch.setattr(overhead, "python_seconds", lambda: side_thread_seconds)
+    monkeypatch.setattr(overhead, "python_seconds", lambda _: side_thread_seconds)
     monkeypatch.setenv("OUTRIDER_LOCAL_DIR", str(tmp_path))
     side_thread_seconds = 0.0
     model = torch.nn.Linear(2, 2)

@@ -30,8 +30,6 @@ from outrider.snapshots.errors import SnapshotError
 
 #: Longer than any copy takes.
 _CLOSE_SECONDS: Final = 60.0
-#: Other devices may copy on the calling thread, whose processor time then is not Python's.
-_GPU_TYPES: Final = ("cuda", "xpu")
 #: A copy that the optimizer does not wait for must fit this often into the passes before it.
 _MARGIN: Final = 2.0
 #: More steps than a device can be behind and still be copied.
@@ -213,15 +211,12 @@ class StepCopier(threading.Thread):
             info(f"the device left step {step} before it was copied: the host waits for copies")
         if math.isfinite(free := steps.free_seconds()):
             self._free_seconds = _average(self._free_seconds, free)
-        if label is not None and self._is_on_gpu() and not steps.holds(step):
+        if label is not None and overhead.is_gpu(self._device.first) and not steps.holds(step):
             # The device came to the optimizer before the copy ended, and has waited for it.
             self._budget.charge(max(0.0, seconds - (free if math.isfinite(free) else 0.0)))
 
-    def _is_on_gpu(self) -> bool:
-        return self._device.first is not None and self._device.first.type in _GPU_TYPES
-
     def _python_clock(self) -> float:
-        return overhead.python_seconds() if self._is_on_gpu() else 0.0
+        return overhead.python_seconds(self._device.first)
 
 
 def _average(before: float, value: float) -> float:
