@@ -66,6 +66,10 @@ REPORTERS: Final = 3
 INSPECT_SECONDS: Final = 20.0
 #: Time for the ranks to write their stacks, seconds.
 STACK_SECONDS: Final = 0.5
+#: A rank that has not begun to save this long after it was asked to end is taken to be frozen.
+FROZEN_SECONDS: Final = 5.0
+#: The writing of a frozen rank's copies is abandoned after this time without progress, seconds.
+NO_PROGRESS_SECONDS: Final = 60.0
 #: The time-outs of launchers that work alone.
 WITHOUT_SITE: Final = timeout_order.SiteTimeouts(
     acts=False,
@@ -113,6 +117,7 @@ class Launcher:
         self._stopping = False
         self._ending: asyncio.Task[None] | None = None  # the time that the ranks get to end
         self._leaving = 0  # the signal that asked this launcher to end
+        self._leaves: asyncio.Task[None] | None = None  # what has to end before it does so
         self._was_interrupted = False  # by Ctrl-C
         self._exit_code: asyncio.Future[int] = asyncio.get_running_loop().create_future()
         self._warm: asyncio.StreamWriter | None = None
@@ -444,6 +449,8 @@ class Launcher:
         self._link.over = True
         self._stopping = True
         await self._end_ranks(signal.SIGTERM, self._options.plan.grace_seconds)
+        if self._leaves is not None:
+            await self._leaves
         for rank in self._ranks.values():
             if rank.rank == finish.rank:
                 await self._explain_failure(rank)
@@ -591,9 +598,41 @@ class Launcher:
         self._leaving = number
         self._link.over = True
         passed_on = signal.SIGINT if number == signal.SIGINT else signal.SIGTERM
+        asked_ns = time.monotonic_ns()
         ending = self._end_ranks(passed_on, self._options.plan.grace_seconds)
-        ending.add_done_callback(lambda _: self._set_exit_code(128 + number))
+        saving = self._spawn(self._save_frozen_ranks(asked_ns))
+        self._leaves = self._spawn(asyncio.wait([ending, saving]))
+        self._leaves.add_done_callback(lambda _: self._set_exit_code(128 + number))
         self._link.send(Leaving(reason=signal.Signals(number).name))
+
+    async def _save_frozen_ranks(self, asked_ns: int) -> None:
+        """Write the copies in this launcher's memory if a rank does not react to its signal.
+
+        It does not wait until that rank is killed: the scheduler's SIGKILL comes at the same time.
+        """
+        start, ranks, root = self._start, self._ranks, self._options.snapshots
+        if start is None or not root:
+            return
+        frozen_ns = asked_ns + FROZEN_SECONDS * 1e9
+        while self._is_training() and (time.monotonic_ns() < frozen_ns or self._is_writing()):
+            await asyncio.sleep(TICK_SECONDS)
+        paths = {local_rank: self._memory.copies_path(local_rank) for local_rank in ranks}
+        if any(
+            paths[local_rank]
+            and rank.code in (None, -signal.SIGKILL)
+            and self._memory.notes(local_rank).writing_ns < asked_ns
+            for local_rank, rank in ranks.items()
+        ):
+            arguments = {
+                "copies": [(ranks[local].rank, path) for local, path in paths.items() if path],
+                "root": str(root),
+                "job": self._options.plan.job,
+                "world": start.world,
+                "attempt": start.attempt,
+                "fence": start.fence,
+            }
+            if result := await _write_copies(arguments):
+                self._say(f"a rank has not saved its state: {result}")
 
 
 def rank_environment(
@@ -670,6 +709,32 @@ async def _inspect(files: tuple[Path, Path]) -> list[str]:
         if process.returncode == 1:  # it found a fault
             found += output.decode(errors="replace").splitlines()
     return found
+
+
+async def _write_copies(arguments: dict[str, object]) -> str:
+    """Run `outrider.sdk.save.stopped_node` while it makes progress; return its result."""
+    words = [sys.executable, "-P", "-m", "outrider.sdk.save.stopped_node", json.dumps(arguments)]
+    try:
+        process = await asyncio.create_subprocess_exec(
+            *words,
+            stdin=asyncio.subprocess.DEVNULL,
+            stdout=asyncio.subprocess.PIPE,
+            start_new_session=True,  # schedulers repeat their SIGTERM
+        )
+    except OSError as error:
+        return f"its copies cannot be written: {error}"
+    assert process.stdout is not None
+    result = ""
+    try:
+        while line := await asyncio.wait_for(process.stdout.readline(), NO_PROGRESS_SECONDS):
+            result = line.decode(errors="replace").strip()
+        await process.wait()
+    except TimeoutError:
+        return "the writing of its copies makes no progress"
+    finally:
+        with contextlib.suppress(ProcessLookupError):
+            process.kill()
+    return result
 
 
 async def _next_line(reader: asyncio.StreamReader) -> bytes:

@@ -11,6 +11,7 @@ from typing import Final
 
 from outrider.launcher.checkpoint_use import Evidence, read_evidence
 from outrider.launcher.messages import Checkpoints, Start
+from outrider.protocol.area import EACH_STEP, read_labels
 from outrider.protocol.launcher_notes import COPIES_VARIABLE, NOTES_VARIABLE, Notes, read_notes
 from outrider.system.linux import memory_file
 
@@ -64,6 +65,12 @@ class RankMemory:
         """Free all copies: the job goes on without this node."""
         for files in self._files.values():
             os.ftruncate(files.copies, 0)
+
+    def copies_path(self, local_rank: int) -> str | None:
+        """Return the copy area of a local rank; None: it has no copy of a step."""
+        descriptor = self._files[local_rank].copies
+        has_copy = any(label.cause == EACH_STEP for label in read_labels(descriptor))
+        return f"/proc/{os.getpid()}/fd/{descriptor}" if has_copy else None
 
     def notes(self, local_rank: int) -> Notes:
         """Return what the processes of a local rank have noted, in any attempt."""

@@ -162,6 +162,11 @@ def write(
         raise
 
 
+def write_copy(area: CopyArea, progress: WriteProgress) -> None:
+    """Write the shard of `progress.request`, and wait for no other. Raises as `write` does."""
+    _Shards(area, None, progress).write(progress.request.label)
+
+
 def _may_pass(error: SnapshotError, request: WriteRequest) -> bool:
     """Return whether a snapshot may still be completed: a lost rank's node may be writing."""
     is_emergency = request.cause != "periodic"
