@@ -40,6 +40,11 @@ def hang_collectives() -> None:
     _LIBRARY.stub_hang_collectives()
 
 
+def pass_collectives() -> None:
+    """Let collectives from now on end; those that hang go on hanging."""
+    _LIBRARY.stub_pass_collectives()
+
+
 def lock_driver(seconds: float) -> None:
     """Block the calls of all threads for this time; 0 ends that."""
     _LIBRARY.stub_lock_driver(ctypes.c_double(seconds))

@@ -1,15 +1,19 @@
 """What holds on the simulated accelerator and on torch's CUDA build over the stub alike."""
 
 import threading
+import time
 from pathlib import Path
 
 import pytest
 import torch
 import torch.distributed as dist
+from device_steps import eventually
 from either_device import KIND, CountingJob, Hold, fail, hang_collectives, join_group
 
 from outrider.sdk.save.copier import DoubtedStepError
 from outrider.snapshots.errors import SnapshotError
+from outrider.snapshots.restore import newest_step
+from outrider.snapshots.shard import read_shard
 
 pytestmark = pytest.mark.real
 
@@ -112,3 +116,30 @@ def test_a_query_of_another_thread_spoils_a_capture() -> None:
         with pytest.raises(RuntimeError):
             graph.capture_end()
     assert errors
+
+
+def test_a_rank_that_outlives_an_abort_after_three_seconds_saves_the_step_before(
+    tmp_path: Path,
+) -> None:
+    join_group()
+    job = CountingJob(tmp_path, stall_seconds=2.0)
+    for _ in range(5):
+        job.step()
+    torch.accelerator.synchronize()
+    # A busy machine may have made a stall of the first steps.
+    while job.run.copier.last_step < job.run.finished:
+        job.step()
+        torch.accelerator.synchronize()
+    last = job.run.finished
+    hang_collectives()
+    job.step()
+    time.sleep(3.0)
+    eventually(lambda: job.run._side._stall_copied_step == last and job.run.copier.newest(last))
+    dist.group.WORLD.abort()
+    assert job.model.weight.cpu().unique().item() == last + 1, "the queued optimizer has run"
+    eventually(lambda: job.run._progress.completed == last + 1)
+    assert job.run._snapshotter.write_unordered(time.monotonic())
+    job.run.close()
+    (shard,) = tmp_path.glob("j/step-*/*.safetensors")
+    assert newest_step(tmp_path, "j") == last
+    assert read_shard(shard).tree["model"]["main"]["weight"].unique().item() == last

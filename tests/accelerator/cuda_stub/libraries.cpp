@@ -22,9 +22,10 @@ struct Communicator {
   }
 };
 
-// The transfers of a group run together, so its receives must not stand before its sends.
+// The transfers of a group are launched at its end, after the event that torch records for their
+// start. They run together, so its receives must not stand before its sends.
 thread_local int group_depth = 0;
-thread_local std::vector<std::function<void()>> group_receives;
+thread_local std::vector<std::function<void()>> group_sends, group_receives;
 
 int collective(cudaStream_t s, std::function<void()> effect = nullptr, std::function<bool()> has_arrived = nullptr) {
   Call call("collective");
@@ -32,6 +33,11 @@ int collective(cudaStream_t s, std::function<void()> effect = nullptr, std::func
   command.has_arrived = has_arrived;
   call.queue(s, command);
   advance();
+  return 0;
+}
+
+int transfer(std::vector<std::function<void()>>& of_group, std::function<void()> launch) {
+  group_depth ? of_group.push_back(launch) : launch();
   return 0;
 }
 }  // namespace
@@ -62,26 +68,27 @@ int ncclAllGather(void* from, char* to, size_t count, int type, Communicator* c,
 }
 int ncclSend(char* from, size_t count, int type, int peer, Communicator* c, cudaStream_t s) {
   auto file = c->next_message(c->rank, peer);
-  if (file.empty()) return collective(s);
-  return collective(s, [=] {
+  if (file.empty()) return transfer(group_sends, [=] { collective(s); });
+  auto write = [=] {
     std::ofstream(file + ".part").write(from, count * SIZES[type]);
     rename((file + ".part").c_str(), file.c_str());
-  });
+  };
+  return transfer(group_sends, [=] { collective(s, write); });
 }
 int ncclRecv(char* to, size_t count, int type, int peer, Communicator* c, cudaStream_t s) {
   auto file = c->next_message(peer, c->rank);
-  if (file.empty()) return collective(s);
-  auto receive = [=] {
+  if (file.empty()) return transfer(group_receives, [=] { collective(s); });
+  return transfer(group_receives, [=] {
     collective(s, [=] { std::ifstream(file).read(to, count * SIZES[type]); }, [=] { return !access(file.c_str(), F_OK); });
-  };
-  group_depth ? group_receives.push_back(receive) : receive();
-  return 0;
+  });
 }
 int ncclGroupStart() { group_depth++; return 0; }
 int ncclGroupEnd() {
   if (--group_depth) return 0;
-  for (auto& receive : group_receives) receive();
-  group_receives.clear();
+  for (auto* launches : {&group_sends, &group_receives}) {
+    for (auto& launch : *launches) launch();
+    launches->clear();
+  }
   return 0;
 }
 }

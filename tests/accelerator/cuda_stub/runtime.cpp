@@ -42,6 +42,7 @@ size_t stub_hold(cudaStream_t s) {
 void stub_release(size_t number) { Access access; *access.m.holds[number] = std::min(*access.m.holds[number], now()); }
 void stub_fail(cudaStream_t s) { Access().queue(s, {0, [] { machine().sticky = cudaErrorIllegalAddress; }}); }
 void stub_hang_collectives() { Access().m.collectives_after = unknown(); }
+void stub_pass_collectives() { Access().m.collectives_after = nullptr; }
 void stub_lock_driver(double seconds) { Access().m.locked_until = now() + seconds; }
 int stub_blocked_calls() { return Access().m.blocked_calls; }
 void stub_bandwidth(double bytes_per_second) { Access().m.bytes_per_second = bytes_per_second; }
