@@ -33,8 +33,8 @@ from collectors.runtime.types import (
 from outrider.parsers.dcgm import REASONS
 from outrider.signals import Signal
 
-#: Most NVLinks of a GPU today (NVML_NVLINK_MAX_LINKS includes future ones).
-LINKS_MAX = 18
+#: `NVML_NVLINK_MAX_LINKS`. The reading ends at the first link that a GPU does not have.
+LINKS_MAX = 36
 #: (scope, kind, where) -> arguments of nvmlDeviceGetMemoryErrorCounter.
 _ECC = {
     (scope, kind, where): (kind_number, scope_number, where_number)

@@ -49,3 +49,12 @@ def test_the_nearest_mount_decides_whether_a_folder_is_in_memory(tmp_path):
     write(tmp_path, {"self/mountinfo": mounts})
     assert is_in_memory(tmp_path / "other", tmp_path)
     assert not is_in_memory(tmp_path / "shared/job", tmp_path)
+
+
+def test_the_memory_of_gpus_that_linux_shows_as_numa_nodes_is_not_free(tmp_path):
+    write(tmp_path / "proc", {"meminfo": "MemAvailable: 1000 kB"})
+    for number, (processors, free_kib) in enumerate([("0-71", 200), ("", 300), ("", 400)]):
+        meminfo = f"Node {number} MemTotal: 500 kB\nNode {number} MemFree: {free_kib} kB"
+        node = tmp_path / f"sys/devices/system/node/node{number}"
+        write(node, {"cpulist": processors, "meminfo": meminfo})
+    assert free_bytes(tmp_path / "proc") == 300 * 1024

@@ -5,12 +5,14 @@ from collections.abc import Callable
 from typing import Any, NamedTuple
 
 _NOT_SUPPORTED, _COMPLETED = 0, 3
-#: Position of two bits in the health mask -> what is wrong if they are 1 (2: it is not).
+#: Position of two bits in the health mask -> what is wrong, and their value then.
 _MASK = {
-    0: "degraded_bandwidth",
-    2: "route_recovery",
-    4: "route_unhealthy",
-    6: "access_timeout_recovery",
+    0: ("degraded_bandwidth", 1),
+    2: ("route_recovery", 1),
+    4: ("route_unhealthy", 1),
+    6: ("access_timeout_recovery", 1),
+    12: ("no_partition", 2),
+    14: ("manager_disconnected", 2),
 }
 #: Four bits from here on name an incorrect configuration, if they are above 1.
 _CONFIGURATION_SHIFT = 8
@@ -58,7 +60,7 @@ def fabric_problems(fabric: Fabric) -> list[str] | None:
     if fabric.state != _COMPLETED:
         return ["not_registered"]
     problems = ["registration_failed"] if fabric.status else []
-    problems += [name for shift, name in _MASK.items() if fabric.mask >> shift & 3 == 1]
+    problems += [name for shift, (name, bad) in _MASK.items() if fabric.mask >> shift & 3 == bad]
     if fabric.mask >> _CONFIGURATION_SHIFT & 0xF > 1:
         problems.append("incorrect_configuration")
     if fabric.summary in _SUMMARIES:

@@ -12,6 +12,7 @@ ASSUMPTIONS: Final = {
     "hang": "the last step can be copied while a collective hangs",
     "full-queue": "it can be copied while the training thread is blocked in a full launch queue",
     "one-connection": "it can be copied with CUDA_DEVICE_MAX_CONNECTIONS=1",
+    "channels-last": "it can be copied with a tensor that is not contiguous, which needs a kernel",
     "pin-in-hang": "memory can be pinned while a collective hangs",
     "pin-time": "a large copy area can be pinned",
     "abort": "a step that ends after the watchdog's abort is not trusted",

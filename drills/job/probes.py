@@ -65,6 +65,8 @@ class Rank:
             together.item()  # so that the short time-out need not cover the start
             self.group = dist.new_group(timeout=_TIMEOUT)
         self.model = torch.nn.Linear(64, 64).to(self.device)
+        if name == "channels-last":
+            self.model.kernel = torch.nn.Parameter(torch.ones(256, 256, 3, 3).to(self.device))
         self.optimizer = torch.optim.AdamW(self.model.parameters())
         self.batch = torch.ones(64, device=self.device)
         self.run = outrider.attach(
@@ -74,18 +76,26 @@ class Rank:
             plan=RunOptions(limits=Limits(stall_seconds=10 * PROBE_SECONDS)),
         )
         for number in range(_STEPS):
-            self.step()
+            self.step(transposes=number == 1 and name == "channels-last")
             if not number and name != "pin-in-hang":
                 self.run.copier.copy("probe", seconds=0)  # makes and pins the area
         self.weights = self.model.weight.detach().cpu()
 
-    def step(self) -> None:
-        """Queue a step with a collective before its optimizer."""
+    def step(self, *, transposes: bool = False) -> None:
+        """Queue a step with a collective before its optimizer.
+
+        Args:
+            transposes: give a tensor the format `channels_last`. After the first copy, so that none
+                has left memory for its temporary in the allocator's cache.
+        """
         with self.run.step():
             self.optimizer.zero_grad()
             self.model(self.batch).square().sum().backward()
             dist.all_reduce(self.model.weight.grad, group=self.group)
             self.optimizer.step()
+            if transposes:
+                kernel = self.model.kernel
+                kernel.data = kernel.data.contiguous(memory_format=torch.channels_last)
 
     def note(self, holds: bool, text: str) -> None:
         """Leave a finding, in place of the one before."""
@@ -245,6 +255,7 @@ PROBES: Final[Mapping[str, Probe]] = {
     "hang": Probe(_hang),
     "full-queue": Probe(_full_queue),
     "one-connection": Probe(_hang, {"CUDA_DEVICE_MAX_CONNECTIONS": "1"}),
+    "channels-last": Probe(_hang),
     "pin-in-hang": Probe(_pin_in_hang),
     "pin-time": Probe(_pin_time),
     "abort": Probe(lambda rank: _watchdog(rank, aborts=True), _handling(1)),

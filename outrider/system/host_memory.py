@@ -51,7 +51,8 @@ def free_bytes(proc: Path = Path("/proc")) -> float:
     found = [math.inf]
     with contextlib.suppress(OSError, ValueError, IndexError):
         text = (proc / "meminfo").read_text()
-        found.append(1024 * int(text.partition("MemAvailable:")[2].split()[0]))
+        on_devices = _free_on_devices(proc.parent / "sys")
+        found.append(_bytes_of(text, "MemAvailable") - on_devices)
     for folder, controller in _groups(proc):
         for name in controller.limits:
             with contextlib.suppress(OSError, ValueError):  # no such file, or `max`
@@ -66,6 +67,20 @@ def is_in_memory(folder: Path, proc: Path = Path("/proc")) -> bool:
     above = [mount for mount in reversed(_mounts(proc)) if real.is_relative_to(mount.point)]
     nearest = max(above, key=lambda one: len(one.point.parts), default=None)
     return nearest is not None and nearest.kind in _FILE_SYSTEMS_IN_MEMORY
+
+
+def _bytes_of(meminfo: str, key: str) -> int:
+    return 1024 * int(meminfo.partition(f"{key}:")[2].split()[0])
+
+
+def _free_on_devices(sysfs: Path) -> int:
+    """Return the free memory of NUMA nodes without processors, as which GB200 shows its GPUs'."""
+    total = 0
+    for node in sysfs.glob("devices/system/node/node[0-9]*"):
+        with contextlib.suppress(OSError, ValueError, IndexError):
+            if not (node / "cpulist").read_text().strip():
+                total += _bytes_of((node / "meminfo").read_text(), "MemFree")
+    return total
 
 
 def _used_bytes(folder: Path, controller: _Controller) -> int:

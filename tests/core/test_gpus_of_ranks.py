@@ -46,6 +46,7 @@ def test_a_hung_rank_is_shown_with_its_own_gpu(uuids: bool, names: tuple) -> Non
         (5, {"error": "reset_required"}, True),
         (5, {"fabric": ["route_unhealthy"]}, True),
         (5, {"fabric": ["degraded_bandwidth"]}, False),
+        (5, {"fabric": ["no_partition", "manager_disconnected"]}, False),
         (1, {"error": "reset_required"}, False),
     ],
 )

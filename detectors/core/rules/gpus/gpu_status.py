@@ -18,8 +18,10 @@ LASTS_SECONDS: Final = 900.0
 REGISTRATION_SECONDS: Final = 300.0
 #: NVML's error that is a verdict of the driver; any other one may pass.
 RESET_REQUIRED: Final = "reset_required"
-#: States of the fabric in which traffic still flows.
-_SLOWER: Final = frozenset({"degraded_bandwidth", "limited_capacity"})
+#: States of the fabric in which traffic may still flow.
+_SLOWER: Final = frozenset(
+    {"degraded_bandwidth", "limited_capacity", "no_partition", "manager_disconnected"}
+)
 _CODES: Final = {"gpu.other": "nvml_error", "gpu.nvlink": "fabric", "node.fabric": "not_registered"}
 
 
