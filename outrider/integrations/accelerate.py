@@ -16,9 +16,9 @@ from outrider.sdk.state.frozen import freeze_plain, thaw
 from outrider.sdk.state.passes import OrderOnly
 from outrider.sdk.state.plain_values import FRAMEWORK_PREFIX, FrameworkExtra
 from outrider.sdk.state.randomness import LoaderState, RandomGenerators
+from outrider.sdk.state.rng_state import TorchState
 from outrider.sdk.state.sample_order import own_generators
 from outrider.sdk.state.stamp import tensors_in
-from outrider.sdk.state.twisters import TorchState
 
 
 def attach(accelerator: Any, *, data: Any = None, steps_done: int = 0, **options: Any) -> Run:

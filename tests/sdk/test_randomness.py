@@ -7,7 +7,7 @@ import pytest
 import torch
 
 from outrider.sdk.state.randomness import RandomGenerators, derive_seed
-from outrider.sdk.state.twisters import TorchState
+from outrider.sdk.state.rng_state import TorchState
 
 
 def test_seeds_differ_by_slot_step_and_position_and_never_change():
@@ -65,7 +65,7 @@ def test_a_captured_state_follows_every_draw():
         assert [one() for one in draws] == first
 
 
-def test_a_torch_generator_is_read_again_after_every_kind_of_change():
+def test_a_torch_generators_state_follows_every_kind_of_change():
     generator = torch.Generator()
     state = TorchState(generator)
     earlier = generator.get_state()
@@ -83,4 +83,3 @@ def test_a_torch_generator_is_read_again_after_every_kind_of_change():
     for change in random.Random(0).choices(changes, k=300):
         change()
         assert state.frozen() == bytes(generator.get_state().tolist())
-    assert state.frozen() is state.frozen()

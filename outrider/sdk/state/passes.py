@@ -15,9 +15,9 @@ from outrider.sdk.state import loader_hooks, loader_positions
 from outrider.sdk.state.fetched_ahead import FetchedAhead, Place
 from outrider.sdk.state.randomness import RandomGenerators, RandomState
 from outrider.sdk.state.resume_conditions import enumerates_batches
+from outrider.sdk.state.rng_state import TorchState
 from outrider.sdk.state.sample_order import Order, drawing, own_generators
 from outrider.sdk.state.training_state import detached
-from outrider.sdk.state.twisters import TorchState
 
 #: More steps than a loop makes of the batches that it has fetched ahead.
 _STEPS_WITHOUT_FETCH: Final = 16

@@ -22,7 +22,7 @@ from collections.abc import Collection, Mapping
 from typing import Any, Final, Literal, NotRequired, Protocol, TypedDict
 
 from outrider.sdk.state.frozen import byte_tensor, freeze, tensor_bytes, thaw
-from outrider.sdk.state.twisters import NumpyState, PythonState, TorchState
+from outrider.sdk.state.rng_state import TorchState, numpy_state, python_state
 from outrider.snapshots.manifest import RandomSource
 
 SeedSource = Literal["slot", "rank", "saved", "recorded"]
@@ -124,8 +124,6 @@ class RandomGenerators:
         self._source = source
         self.reseeds = source in ("slot", "rank")
         self.of_loaders: list[LoaderState] = []
-        self._python = PythonState()
-        self._numpy: NumpyState | None = None
         self.seeds: dict[str, int] = {}
         try:
             import torch
@@ -205,11 +203,9 @@ class RandomGenerators:
 
     def capture(self) -> RandomState:
         """Return the state of every generator as bytes. No device is waited for."""
-        state = {"torch": self._cpu_state.frozen(), "python": self._python.frozen()}
-        if self._numpy is None and "numpy.random" in sys.modules:
-            self._numpy = NumpyState(sys.modules["numpy"])
-        if self._numpy is not None:
-            state["numpy"] = self._numpy.frozen()
+        state = {"torch": self._cpu_state.frozen(), "python": python_state()}
+        if "numpy.random" in sys.modules:
+            state["numpy"] = numpy_state(sys.modules["numpy"])
         if self._device.is_in_use():
             state["cuda"] = tensor_bytes(self._device.get_state())
         if megatron_tracker() is not None:
