@@ -15,6 +15,9 @@ from enum import IntEnum
 from types import FrameType
 from typing import Any, Final
 
+from outrider.sdk import torch_patches
+from outrider.sdk.torch_patches import Function, Patch
+
 #: Bytes for the path of each kind of evidence.
 _RECORD_BYTES: Final = 512
 #: Paths that are remembered from a script's start.
@@ -100,14 +103,15 @@ class CheckpointUse:
 
     def install_in_torch(self) -> None:
         """Observe `torch.save` too, which opens its file in C++. Needs a loaded torch."""
-        serialization: Any = sys.modules["torch.serialization"]
-        plain = serialization._open_zipfile_writer
 
-        def open_writer(target: Any, *arguments: Any, **named: Any) -> Any:
-            self._on_write(target)
-            return plain(target, *arguments, **named)
+        def wrap(plain: Function) -> Function:
+            def open_writer(target: Any, *arguments: Any, **named: Any) -> Any:
+                self._on_write(target)
+                return plain(target, *arguments, **named)
 
-        serialization._open_zipfile_writer = open_writer
+            return open_writer
+
+        torch_patches.install(Patch.SAVE, wrap, again=True)
 
     def on_first_step(self) -> None:
         """End the script's start: what it reads from here on is not what it resumes from."""

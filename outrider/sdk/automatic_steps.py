@@ -6,7 +6,6 @@ transformers and Lightning log. Nothing is saved, no number generator is touched
 for a GPU.
 """
 
-import functools
 import os
 import sys
 import weakref
@@ -14,18 +13,15 @@ from collections import Counter
 from collections.abc import Callable, Mapping
 from typing import Any, Final
 
-from outrider.sdk import attaching
+from outrider.sdk import attaching, torch_patches
 from outrider.sdk.devices import graph_captures
 from outrider.sdk.log import warn_once
 from outrider.sdk.run import Run
 from outrider.sdk.state.optimizers import AttachedOptimizer
+from outrider.sdk.torch_patches import Patch
 
-#: Module, class and method that get the logged figures as their first argument.
-_LOGGERS: Final = (
-    ("transformers.trainer", "Trainer", "log"),
-    ("lightning.pytorch.trainer.connectors.logger_connector", "_LoggerConnector", "log_metrics"),
-    ("pytorch_lightning.trainer.connectors.logger_connector", "_LoggerConnector", "log_metrics"),
-)
+#: Methods that get the logged figures as their first argument.
+_LOGGERS: Final = (Patch.TRANSFORMERS_LOG, Patch.LIGHTNING_LOG, Patch.PYTORCH_LIGHTNING_LOG)
 _LOSS_NAMES: Final = ("loss", "train_loss", "train/loss", "train_loss_step")
 #: After so many runs of another optimizer, the script has left its first one for good.
 _OTHER_STEPS_MAX: Final = 16
@@ -54,11 +50,10 @@ class AutomaticSteps:
     def install(self) -> None:
         """Begin to watch all optimizers and data loaders. Needs a loaded torch."""
         from torch.optim.optimizer import register_optimizer_step_post_hook
-        from torch.utils.data import dataloader
 
         os.register_at_fork(after_in_child=self._stop)  # a loader's worker makes no steps
         register_optimizer_step_post_hook(self._safe(self._after_optimizer))
-        self._call_after(getattr(dataloader, "_BaseDataLoaderIter", None), "__next__", self._batch)
+        torch_patches.call_after(Patch.LOADER_STEPS, self._safe(self._batch))
 
     def _safe(self, function: Callable[..., None]) -> Callable[..., None]:
         """Return `function` such that an error ends the monitoring, and not the training."""
@@ -79,21 +74,6 @@ class AutomaticSteps:
         untraced: Callable[..., None] = getattr(torch, "_disable_dynamo", lambda same: same)(call)
         return untraced
 
-    def _call_after(self, owner: Any, name: str, function: Callable[..., None]) -> None:
-        """Call `function` after each call of a method, if this version of its library has it."""
-        plain = getattr(owner, name, None)
-        if plain is None:
-            return
-        after = self._safe(function)
-
-        @functools.wraps(plain)
-        def method(*arguments: Any, **named: Any) -> Any:
-            result = plain(*arguments, **named)
-            after(*arguments)
-            return result
-
-        setattr(owner, name, method)
-
     def _start(self, optimizer: Any) -> None:
         """Attach, after the first step: the process group and all frameworks are there now."""
         self._on_first_step()
@@ -104,8 +84,8 @@ class AutomaticSteps:
         self._run = attaching.watch(trained)
         self._run.changes.trained = self._trained
         attaching.before_attach.append(self._stop)
-        for module, owner, name in _LOGGERS:
-            self._call_after(getattr(sys.modules.get(module), owner, None), name, self._logged)
+        for patch in _LOGGERS:
+            torch_patches.call_after(patch, self._safe(self._logged))
 
     def _trained(self) -> list[Any]:
         groups = (group for optimizer in self._optimizers for group in optimizer.param_groups)

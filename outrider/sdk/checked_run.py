@@ -4,7 +4,6 @@ A rank that stops only waits. The command kills all processes of the job at once
 launcher starts it again and no exit handler saves more than a real fault would.
 """
 
-import functools
 import logging
 import sys
 import time
@@ -20,6 +19,7 @@ from outrider.sdk.settings import RankIdentity, RunOptions
 from outrider.sdk.state.part_digests import attached_parts, digest_of, unattached_parts
 from outrider.sdk.state.stamp import tensors_in
 from outrider.sdk.state.training_state import TrainingState
+from outrider.sdk.torch_patches import Patch, call_after
 from outrider.snapshots.errors import SnapshotError
 from outrider.snapshots.restore import newest_step
 
@@ -63,7 +63,6 @@ class CheckedRun(Run):
 
     def _install_hooks(self) -> None:
         import torch
-        from torch.utils.data.dataloader import _BaseDataLoaderIter
 
         before_forward = torch.compiler.disable(self._before_forward)
 
@@ -72,8 +71,8 @@ class CheckedRun(Run):
                 before_forward(module, arguments)
 
         torch.nn.modules.module.register_module_forward_pre_hook(hook)
-        _call_after(torch.autograd, "backward", self._after_backward)
-        _call_after(_BaseDataLoaderIter, "__next__", self._after_fetch)
+        call_after(Patch.BACKWARD_CHECK, self._after_backward)
+        call_after(Patch.LOADER_CHECK, self._after_fetch)
 
     def _before_forward(self, module: Any, arguments: Any) -> None:
         import torch
@@ -201,15 +200,3 @@ class _Lines(logging.Handler):
     def emit(self, record: logging.LogRecord) -> None:
         """Record one line."""
         self._record(Event("log", text=record.getMessage().removeprefix("outrider: ")))
-
-
-def _call_after(owner: Any, name: str, hook: Callable[..., None]) -> None:
-    plain = getattr(owner, name)
-
-    @functools.wraps(plain)
-    def hooked(*arguments: Any, **named: Any) -> Any:
-        result = plain(*arguments, **named)
-        hook(*arguments)
-        return result
-
-    setattr(owner, name, hooked)

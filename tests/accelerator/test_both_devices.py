@@ -1,7 +1,10 @@
 """What holds on the simulated accelerator and on torch's CUDA build over the stub alike."""
 
+import functools
+import importlib.util
 import threading
 import time
+import warnings
 from pathlib import Path
 
 import pytest
@@ -11,6 +14,7 @@ from device_steps import eventually
 from either_device import KIND, CountingJob, Hold, fail, hang_collectives, join_group
 
 from outrider.sdk.save.copier import DoubtedStepError
+from outrider.sdk.torch_patches import Patch, install
 from outrider.snapshots.errors import SnapshotError
 from outrider.snapshots.restore import newest_step
 from outrider.snapshots.shard import read_shard
@@ -143,3 +147,13 @@ def test_a_rank_that_outlives_an_abort_after_three_seconds_saves_the_step_before
     (shard,) = tmp_path.glob("j/step-*/*.safetensors")
     assert newest_step(tmp_path, "j") == last
     assert read_shard(shard).tree["model"]["main"]["weight"].unique().item() == last
+
+
+def test_this_version_has_every_function_that_the_sdk_replaces() -> None:
+    warnings.simplefilter("ignore")  # of the libraries' imports
+    libraries = {patch: patch.value.module.partition(".")[0] for patch in Patch}
+    checked = [patch for patch in Patch if importlib.util.find_spec(libraries[patch])]
+    for patch in checked:
+        importlib.import_module(patch.value.module)
+    assert Patch.DDP_PRE_FORWARD in checked
+    assert [patch.name for patch in checked if not install(patch, functools.partial)] == []

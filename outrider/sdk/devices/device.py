@@ -237,7 +237,7 @@ class StreamDevice:
     """The GPUs, or other accelerators with streams and events, that hold the job's tensors."""
 
     def __init__(self, module: Any, devices: Iterable[Any]) -> None:
-        graph_captures.watch(module)
+        graph_captures.watch()
         self._module = module
         self._streams = {one: _CopyStream(module, one) for one in devices}
         self._pinnings: list[Pinning] = []

@@ -6,13 +6,20 @@ Source: `cudaThreadExchangeStreamCaptureMode` in `cuda_runtime_api.h`.
 """
 
 import contextlib
-import functools
 import threading
 from collections.abc import Iterator
 from typing import Any, Final
 
+from outrider.sdk import torch_patches
+from outrider.sdk.torch_patches import Function, Patch
+
 #: A capture waits this long for calls that have begun; the longest is the launch of a copy.
 _CALL_SECONDS_MAX: Final = 30.0
+_PATCHES: Final = (
+    (Patch.CUDA_CAPTURE_BEGIN, Patch.CUDA_CAPTURE_END),
+    (Patch.XPU_CAPTURE_BEGIN, Patch.XPU_CAPTURE_END),
+    (Patch.CAPTURE_BEGIN, Patch.CAPTURE_END),
+)
 
 _changed = threading.Condition()
 #: By `id`, the graphs that are being captured.
@@ -20,14 +27,12 @@ _capturing: set[int] = set()
 _calls = 0
 
 
-def watch(module: Any) -> None:
-    """Learn of the captures on a kind of device, whose module is given."""
-    import torch
-
-    kinds = [getattr(module, name, None) for name in ("CUDAGraph", "XPUGraph")]
-    for kind in (*kinds, getattr(getattr(torch, "accelerator", None), "Graph", None)):
-        if hasattr(kind, "capture_begin"):
-            _wrap(kind)
+def watch() -> None:
+    """Learn of the captures of graphs."""
+    for begin, end in _PATCHES:
+        # A capture whose end is not seen would keep the SDK away from the device for good.
+        if torch_patches.install(end, _wrap_end):
+            torch_patches.install(begin, _wrap_begin)
 
 
 def is_active() -> bool:
@@ -54,31 +59,28 @@ def held_off(seconds: float | None = 0.0) -> Iterator[bool]:
             _changed.notify_all()
 
 
-@functools.cache
-def _wrap(kind: Any) -> None:
-    plain_begin = kind.capture_begin
-    plain_end = kind.capture_end
-
-    @functools.wraps(plain_begin)
+def _wrap_begin(plain: Function) -> Function:
     def begin(graph: Any, *arguments: Any, **named: Any) -> Any:
         with _changed:
             _changed.wait_for(lambda: not _calls, _CALL_SECONDS_MAX)
             _capturing.add(id(graph))
         try:
-            return plain_begin(graph, *arguments, **named)
+            return plain(graph, *arguments, **named)
         except BaseException:
             _ended(graph)
             raise
 
-    @functools.wraps(plain_end)
+    return begin
+
+
+def _wrap_end(plain: Function) -> Function:
     def end(graph: Any) -> Any:
         try:
-            return plain_end(graph)
+            return plain(graph)
         finally:
             _ended(graph)
 
-    kind.capture_begin = begin
-    kind.capture_end = end
+    return end
 
 
 def _ended(graph: Any) -> None:

@@ -8,9 +8,10 @@ import functools
 import sys
 import weakref
 from collections.abc import Callable
-from typing import Any, Final, Protocol
+from typing import Any, Protocol
 
-_MODULE: Final = "torchdata.stateful_dataloader.stateful_dataloader"
+from outrider.sdk import torch_patches
+from outrider.sdk.torch_patches import Function, Patch
 
 
 class Observer(Protocol):
@@ -31,12 +32,12 @@ observers: weakref.WeakKeyDictionary[Any, Observer] = weakref.WeakKeyDictionary(
 
 def can_observe(loader: Any) -> bool:
     """Return whether this is a loader of a version of torchdata whose iteration is understood."""
-    module = sys.modules.get(_MODULE)
+    module = sys.modules.get(Patch.STATEFUL_ITER.value.module)
     return (
-        hasattr(module, "_StatefulBaseDataLoaderIter")
-        and issubclass(type(loader), module.StatefulDataLoader)  # type: ignore[union-attr]
+        issubclass(type(loader), getattr(module, "StatefulDataLoader", ()))
         and {"_iterator", "_initial_iter_for_state_dict", "next_iter_state"} <= vars(loader).keys()
-        and _install()
+        and torch_patches.install(Patch.STATEFUL_NEXT, _observed_next)
+        and torch_patches.install(Patch.STATEFUL_ITER, _observed_iter)
     )
 
 
@@ -46,24 +47,19 @@ def forget(observer: Observer) -> None:
         del observers[key]
 
 
-@functools.cache
-def _install() -> bool:
-    module = sys.modules[_MODULE]
-    plain_iter = module.StatefulDataLoader.__iter__
-    plain_next = module._StatefulBaseDataLoaderIter.__next__
-
-    @functools.wraps(plain_iter)
+def _observed_iter(plain: Function) -> Function:
     def iterate(loader: Any) -> Any:
         observer = observers.get(loader)
         if observer is None:
-            return plain_iter(loader)
-        return observer.iterate(functools.partial(plain_iter, loader))
+            return plain(loader)
+        return observer.iterate(functools.partial(plain, loader))
 
-    @functools.wraps(plain_next)
+    return iterate
+
+
+def _observed_next(plain: Function) -> Function:
     def fetch(iterator: Any) -> Any:
         observer = observers.get(iterator)
-        return plain_next(iterator) if observer is None else observer.fetch(iterator, plain_next)
+        return plain(iterator) if observer is None else observer.fetch(iterator, plain)
 
-    module.StatefulDataLoader.__iter__ = iterate
-    module._StatefulBaseDataLoaderIter.__next__ = fetch
-    return True
+    return fetch

@@ -5,11 +5,12 @@ its GPU. The method is replaced in its class, once; torchdata's loader calls it 
 """
 
 import collections
-import functools
-import sys
 import threading
 import time
 from typing import Any, Final
+
+from outrider.sdk import torch_patches
+from outrider.sdk.torch_patches import Function, Patch
 
 #: More batches than gradients are accumulated over.
 _FETCHES_MAX: Final = 1024
@@ -30,9 +31,7 @@ last_end_ns = 0
 
 def install() -> None:
     """Begin to measure, if the script has loaded torch."""
-    module = sys.modules.get("torch.utils.data.dataloader")
-    if (kind := getattr(module, "_BaseDataLoaderIter", None)) is not None:
-        _wrap(kind)
+    torch_patches.install(Patch.LOADER_TIME, _timed)
 
 
 def fetches_since(since_ns: int) -> list[Fetch]:
@@ -51,11 +50,7 @@ def seconds_after(fetches: list[Fetch], since_ns: int) -> float:
     return sum(end - max(begin, since_ns) for begin, end in fetches if end > since_ns) * 1e-9
 
 
-@functools.cache
-def _wrap(kind: Any) -> None:
-    plain = kind.__next__
-
-    @functools.wraps(plain)
+def _timed(plain: Function) -> Function:
     def fetch(iterator: Any) -> Any:
         global last_end_ns  # noqa: PLW0603 - the method belongs to the whole process
         begin = time.monotonic_ns()
@@ -64,4 +59,4 @@ def _wrap(kind: Any) -> None:
         _thread.fetches.append((begin, end))
         return batch
 
-    kind.__next__ = fetch
+    return fetch

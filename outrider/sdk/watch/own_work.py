@@ -10,7 +10,6 @@ a pipeline's waits and its optimizer.
 
 import contextlib
 import functools
-import inspect
 import math
 import re
 import sys
@@ -21,10 +20,12 @@ from collections.abc import Callable, Collection, Iterable
 from typing import Any, Final
 
 from outrider.protocol.device_place import DevicePlace
+from outrider.sdk import torch_patches
 from outrider.sdk.devices import graph_captures
 from outrider.sdk.devices.device import CopyDevice, Mark
 from outrider.sdk.log import warn_once
 from outrider.sdk.state import sharding
+from outrider.sdk.torch_patches import Function, Patch
 from outrider.sdk.watch.work_marks import WorkMarks
 
 #: Parts of a step that are timed; each costs two events on a device.
@@ -32,12 +33,12 @@ _PARTS_MAX: Final = 256
 #: Steps that a device may be behind.
 _STEPS_MAX: Final = 8
 _DIGITS: Final = re.compile(r"\d+")
-#: The placements' methods by which tensor parallelism communicates.
+#: The methods by which tensor parallelism communicates.
 _DTENSOR_COLLECTIVES: Final = (
-    ("Partial", "_reduce_value"),
-    ("Shard", "_reduce_shard_tensor"),
-    ("Shard", "_to_replicate_tensor"),
-    ("Shard", "_to_new_shard_dim"),
+    Patch.DTENSOR_REDUCE,
+    Patch.DTENSOR_REDUCE_SCATTER,
+    Patch.DTENSOR_GATHER,
+    Patch.DTENSOR_ALL_TO_ALL,
 )
 
 _Time = Mark | float
@@ -170,7 +171,7 @@ class OwnWork:
         if self._marks.in_pass:
             self._mark(in_pass=False)
 
-    def equals_meet(self, _: object = None) -> None:
+    def before_collective(self, _: object = None) -> None:
         """Note that a collective of equals follows: those that wait in it pass this mark."""
         if self._marks.is_own_work and not sys.modules["torch"].compiler.is_compiling():
             self._mark(in_pass=self._marks.in_pass)
@@ -245,35 +246,28 @@ def _install(*, on_device: bool) -> None:
     counters = getattr(sys.modules.get("torch._dynamo.utils"), "counters", {})
     is_compiled = bool(counters.get("stats"))  # such code would be compiled again
     if not is_compiled:
-        replica = "torch.nn.parallel.distributed", "DistributedDataParallel"
-        _replace(*replica, "_pre_forward", after=OwnWork.replica_begins)
-        _replace(*replica, "_post_forward", before=OwnWork.end, result=OwnWork.replica_returns)
-    shards = "torch.distributed.fsdp._fully_shard._fsdp_param_group", "FSDPParamGroup"
-    _replace(*shards, "pre_forward", before=OwnWork.pause, after=OwnWork.begin)
-    _replace(*shards, "post_forward", before=OwnWork.end)
-    _replace(*shards, "pre_backward", before=OwnWork.backward_pauses, after=OwnWork.backward_begins)
-    _replace(*shards, "post_backward", before=OwnWork.backward_pauses)
-    root = "torch.distributed.fsdp._fully_shard._fsdp_state", "FSDPState"
-    _replace(*root, "_root_pre_forward", after=OwnWork.root_begins)
-    _replace(*root, "_register_pre_backward_hook", before=OwnWork.end)
-    stage = "torch.distributed.pipelining.stage", "_PipelineStageBase"
-    _replace(*stage, "forward_maybe_with_nosync", before=OwnWork.stage_begins, after=OwnWork.end)
-    backward = "backward_maybe_with_nosync"
-    _replace(*stage, backward, before=OwnWork.backward_begins, after=OwnWork.backward_pauses)
+        _surround(Patch.DDP_PRE_FORWARD, after=OwnWork.replica_begins)
+        _surround(Patch.DDP_POST_FORWARD, before=OwnWork.end, result=OwnWork.replica_returns)
+    _surround(Patch.FSDP_PRE_FORWARD, before=OwnWork.pause, after=OwnWork.begin)
+    _surround(Patch.FSDP_POST_FORWARD, before=OwnWork.end)
+    _surround(
+        Patch.FSDP_PRE_BACKWARD, before=OwnWork.backward_pauses, after=OwnWork.backward_begins
+    )
+    _surround(Patch.FSDP_POST_BACKWARD, before=OwnWork.backward_pauses)
+    _surround(Patch.FSDP_ROOT_BEGIN, after=OwnWork.root_begins)
+    _surround(Patch.FSDP_ROOT_END, before=OwnWork.end)
+    _surround(Patch.STAGE_FORWARD, before=OwnWork.stage_begins, after=OwnWork.end)
+    _surround(Patch.STAGE_BACKWARD, before=OwnWork.backward_begins, after=OwnWork.backward_pauses)
     if not on_device:
         return
-    _replace(*stage, "perform_reduce_grad", before=OwnWork.equals_meet)
-    schedules = "torch.distributed.pipelining.schedules"
-    waits = schedules, "", "_wait_batch_p2p"
-    _replace(*waits, before=OwnWork.transfers_awaited, after=OwnWork.stage_goes_on)
-    for kind in ("PipelineScheduleSingle", "PipelineScheduleMulti"):
-        _replace(schedules, kind, "step", after=OwnWork.stage_may_wait)
+    _surround(Patch.STAGE_REDUCE, before=OwnWork.before_collective)
+    _surround(Patch.STAGE_WAIT, before=OwnWork.transfers_awaited, after=OwnWork.stage_goes_on)
+    for patch in (Patch.SINGLE_SCHEDULE, Patch.MULTI_SCHEDULE):
+        _surround(patch, after=OwnWork.stage_may_wait)
     if not is_compiled:
-        for kind, name in _DTENSOR_COLLECTIVES:
-            _replace(
-                "torch.distributed.tensor.placement_types", kind, name, before=OwnWork.equals_meet
-            )
-        if schedules in sys.modules:
+        for patch in _DTENSOR_COLLECTIVES:
+            _surround(patch, before=OwnWork.before_collective)
+        if Patch.STAGE_WAIT.value.module in sys.modules:
             _hook_optimizers()
 
 
@@ -295,41 +289,36 @@ def _outside_compilation() -> Callable[[_Hook, Any], None]:
     return _call if disable is None else disable(_call)
 
 
-def _replace(
-    module: str,
-    kind: str,
-    name: str,
+def _surround(
+    patch: Patch,
     *,
     before: _Hook | None = None,
     after: _Hook | None = None,
     result: _Hook | None = None,
 ) -> None:
-    """Call hooks around a method, if the script has loaded it and this version has it.
+    """Call hooks around a function.
 
-    `before` and `after` get the method's object, and `result` what it returns. Without a `kind`,
-    it is a function of the module, and they get its first argument.
+    `before` and `after` get its first argument, which is a method's object, and `result` what it
+    returns.
     """
-    owner = getattr(sys.modules.get(module), kind, None) if kind else sys.modules.get(module)
-    plain = inspect.getattr_static(owner, name, None)
-    # In another version it may be a static method, which a function would not replace.
-    if not inspect.isfunction(plain) or hasattr(plain, "is_timed"):
-        return
-    call = _outside_compilation()
 
-    @functools.wraps(plain)
-    def method(*arguments: Any, **named: Any) -> Any:
-        target = arguments[0] if arguments else None
-        if before is not None:
-            call(before, target)
-        returned = plain(*arguments, **named)
-        if after is not None:
-            call(after, target)
-        if result is not None:
-            call(result, returned)
-        return returned
+    def wrap(plain: Function) -> Function:
+        call = _outside_compilation()
 
-    vars(method)["is_timed"] = True
-    setattr(owner, name, method)
+        def method(*arguments: Any, **named: Any) -> Any:
+            target = arguments[0] if arguments else None
+            if before is not None:
+                call(before, target)
+            returned = plain(*arguments, **named)
+            if after is not None:
+                call(after, target)
+            if result is not None:
+                call(result, returned)
+            return returned
+
+        return method
+
+    torch_patches.install(patch, wrap)
 
 
 def _call(hook: _Hook, target: Any) -> None:

@@ -1,0 +1,144 @@
+"""Every function of PyTorch and of trainers that Outrider replaces unasked, and their installer.
+
+Most are private, so another version may lack one. Then a feature is lost, and the log says which.
+A module that the script has not loaded is left alone. Hooks that PyTorch offers, and methods of the
+objects that a script attaches, are not listed.
+"""
+
+import enum
+import functools
+import inspect
+import sys
+from collections.abc import Callable
+from typing import Any, Final, NamedTuple
+
+from outrider.sdk.log import warn_once
+
+Function = Callable[..., Any]
+
+
+class Target(NamedTuple):
+    """A function to replace.
+
+    Attributes:
+        path: `Class.method`, or a function of the module.
+        needed_for: what is lost without it.
+        is_optional: a version without the class has nothing to observe.
+    """
+
+    module: str
+    path: str
+    needed_for: str
+    is_optional: bool = False
+
+
+_LOADER: Final = ("torch.utils.data.dataloader", "_BaseDataLoaderIter.__next__")
+_STATEFUL: Final = "torchdata.stateful_dataloader.stateful_dataloader"
+_DDP: Final = "torch.nn.parallel.distributed"
+_FSDP_GROUP: Final = "torch.distributed.fsdp._fully_shard._fsdp_param_group"
+_FSDP_STATE: Final = "torch.distributed.fsdp._fully_shard._fsdp_state"
+_STAGE: Final = "torch.distributed.pipelining.stage"
+_SCHEDULES: Final = "torch.distributed.pipelining.schedules"
+_PLACEMENTS: Final = "torch.distributed.tensor.placement_types"
+_CONNECTOR: Final = "trainer.connectors.logger_connector"
+
+_WORK: Final = "finding slow ranks and hung kernels"
+_CAPTURES: Final = "staying out of the capture of a graph"
+_PASSES: Final = "resuming within an epoch"
+_LOSS: Final = "the loss of a script without `attach`"
+_CHECK: Final = "`outrider check-resume`"
+
+
+@enum.unique
+class Patch(enum.Enum):
+    """The table of all patches."""
+
+    _value_: Target
+
+    LOADER_TIME = Target(*_LOADER, "measuring the wait for data")
+    LOADER_STEPS = Target(*_LOADER, "the steps of a script without `attach`")
+    LOADER_CHECK = Target(*_LOADER, _CHECK)
+    BACKWARD_CHECK = Target("torch.autograd", "backward", _CHECK)
+    SAVE = Target(
+        "torch.serialization", "_open_zipfile_writer", "protecting a script's checkpoints"
+    )
+    STATEFUL_ITER = Target(_STATEFUL, "StatefulDataLoader.__iter__", _PASSES)
+    STATEFUL_NEXT = Target(_STATEFUL, "_StatefulBaseDataLoaderIter.__next__", _PASSES)
+
+    CUDA_CAPTURE_BEGIN = Target("torch.cuda", "CUDAGraph.capture_begin", _CAPTURES)
+    CUDA_CAPTURE_END = Target("torch.cuda", "CUDAGraph.capture_end", _CAPTURES)
+    XPU_CAPTURE_BEGIN = Target("torch.xpu", "XPUGraph.capture_begin", _CAPTURES, True)
+    XPU_CAPTURE_END = Target("torch.xpu", "XPUGraph.capture_end", _CAPTURES, True)
+    CAPTURE_BEGIN = Target("torch.accelerator", "Graph.capture_begin", _CAPTURES, True)
+    CAPTURE_END = Target("torch.accelerator", "Graph.capture_end", _CAPTURES, True)
+
+    DDP_PRE_FORWARD = Target(_DDP, "DistributedDataParallel._pre_forward", _WORK)
+    DDP_POST_FORWARD = Target(_DDP, "DistributedDataParallel._post_forward", _WORK)
+    FSDP_PRE_FORWARD = Target(_FSDP_GROUP, "FSDPParamGroup.pre_forward", _WORK)
+    FSDP_POST_FORWARD = Target(_FSDP_GROUP, "FSDPParamGroup.post_forward", _WORK)
+    FSDP_PRE_BACKWARD = Target(_FSDP_GROUP, "FSDPParamGroup.pre_backward", _WORK)
+    FSDP_POST_BACKWARD = Target(_FSDP_GROUP, "FSDPParamGroup.post_backward", _WORK)
+    FSDP_ROOT_BEGIN = Target(_FSDP_STATE, "FSDPState._root_pre_forward", _WORK)
+    FSDP_ROOT_END = Target(_FSDP_STATE, "FSDPState._register_pre_backward_hook", _WORK)
+    STAGE_FORWARD = Target(_STAGE, "_PipelineStageBase.forward_maybe_with_nosync", _WORK)
+    STAGE_BACKWARD = Target(_STAGE, "_PipelineStageBase.backward_maybe_with_nosync", _WORK)
+    STAGE_REDUCE = Target(_STAGE, "_PipelineStageBase.perform_reduce_grad", _WORK)
+    STAGE_WAIT = Target(_SCHEDULES, "_wait_batch_p2p", _WORK)
+    SINGLE_SCHEDULE = Target(_SCHEDULES, "PipelineScheduleSingle.step", _WORK)
+    MULTI_SCHEDULE = Target(_SCHEDULES, "PipelineScheduleMulti.step", _WORK)
+    DTENSOR_REDUCE = Target(_PLACEMENTS, "Partial._reduce_value", _WORK)
+    DTENSOR_REDUCE_SCATTER = Target(_PLACEMENTS, "Shard._reduce_shard_tensor", _WORK)
+    DTENSOR_GATHER = Target(_PLACEMENTS, "Shard._to_replicate_tensor", _WORK)
+    DTENSOR_ALL_TO_ALL = Target(_PLACEMENTS, "Shard._to_new_shard_dim", _WORK)
+
+    TRANSFORMERS_LOG = Target("transformers.trainer", "Trainer.log", _LOSS)
+    LIGHTNING_LOG = Target(f"lightning.pytorch.{_CONNECTOR}", "_LoggerConnector.log_metrics", _LOSS)
+    PYTORCH_LIGHTNING_LOG = Target(
+        f"pytorch_lightning.{_CONNECTOR}", "_LoggerConnector.log_metrics", _LOSS
+    )
+
+
+_installed: set[Patch] = set()
+
+
+def install(patch: Patch, wrap: Callable[[Function], Function], *, again: bool = False) -> bool:
+    """Replace a function for the life of the process; return whether it is replaced.
+
+    Args:
+        wrap: gets the function, and returns what takes its place.
+        again: wrap it also if this patch was installed before, for another observer.
+    """
+    if patch in _installed and not again:
+        return True
+    target = patch.value
+    if (module := sys.modules.get(target.module)) is None:
+        return False
+    class_name, _, name = target.path.rpartition(".")
+    owner = getattr(module, class_name, None) if class_name else module
+    plain = inspect.getattr_static(owner, name, None)
+    # A function would not replace a static method or a class method.
+    if not callable(plain) or isinstance(plain, staticmethod | classmethod):
+        if owner is not None or not target.is_optional:
+            warn_once(
+                f"patch {patch.name}",
+                f"this version of {target.module} has no function {target.path}, which is needed "
+                f"for {target.needed_for}; training goes on",
+            )
+        return False
+    setattr(owner, name, functools.wraps(plain)(wrap(plain)))
+    _installed.add(patch)
+    return True
+
+
+def call_after(patch: Patch, hook: Callable[..., object]) -> None:
+    """Have `hook` called with the positional arguments of each call that has returned."""
+
+    def wrap(plain: Function) -> Function:
+        def hooked(*arguments: Any, **named: Any) -> Any:
+            result = plain(*arguments, **named)
+            hook(*arguments)
+            return result
+
+        return hooked
+
+    install(patch, wrap, again=True)
