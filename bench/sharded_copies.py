@@ -53,9 +53,9 @@ def main() -> int:
             place=RankIdentity(root=folder / "snapshots"),
             plan=RunOptions(),
         )
-        copier = StepCopier(run.copier, run._budget)
+        copier = StepCopier(run.copier, run._parts.budget)
         copier.start()
-        run._step_copier = copier
+        run._parts.redundancy.step_copier = copier
         held, pace = train(run, model, optimizer, steps)
         newest = run.copier.newest()
         assert newest is not None and newest.step >= run.finished - 1, "the copies are missing"
@@ -99,14 +99,14 @@ def train(run, model, optimizer, steps):
     """Return the milliseconds that the SDK held the training thread in each step, and a step's."""
     inputs = torch.randn(64, WIDTH)
     held, times = [], []
-    moving = run._moving
+    moving = run._steps._moving
 
     def timed_moving():
         began = time.perf_counter()
         moving()
         waits.append(time.perf_counter() - began)
 
-    run._moving = timed_moving
+    run._steps._moving = timed_moving
     for _ in range(steps):
         waits: list[float] = []
         start = time.perf_counter()

@@ -82,7 +82,7 @@ class Rank:
             place=RankIdentity(job="j", root=folder),
             plan=RunOptions(limits=Limits(poll_seconds=3600, freeze_seconds=3600)),
         )
-        self.run._had_step_copier = True
+        self.run._parts.redundancy.had_step_copier = True
 
     def step(self, number: int, *, reads: bool = False) -> Iterator[None]:
         """Do the host's part of a step; yield where another thread may come between."""

@@ -79,10 +79,10 @@ class CheckedRun(Run):
 
         if id(module) not in self._modules:
             return
-        if torch.is_grad_enabled() and (self._in_step or module.training):
+        if torch.is_grad_enabled() and (self._steps.in_step or module.training):
             if not self._inputs and (tensors := tensors_in(arguments)):
                 self._inputs = digest_of([tensor for tensor in tensors if not tensor.is_sparse])
-        elif not self._in_step and self._evaluated_after < self.finished:
+        elif not self._steps.in_step and self._evaluated_after < self.finished:
             self._evaluated_after = self.finished
             self._record(Event("evaluation", self.finished))
             self._reach("evaluation")
@@ -104,11 +104,11 @@ class CheckedRun(Run):
         return step
 
     def _begin_step(self) -> None:
-        is_first = not self._steps_begun
+        is_first = not self._steps.steps_begun
         super()._begin_step()
         is_killed = self.finished == self._check.kill_after
         if is_killed or (is_first and self.restored_from):
-            self._record(Event("begin", self.finished + 1, self._parts()))
+            self._record(Event("begin", self.finished + 1, self._digests()))
         if is_killed:  # also a rank that takes no part in the evaluation
             self._stop_with_snapshot()
 
@@ -122,7 +122,7 @@ class CheckedRun(Run):
         step = self.finished
         if self.not_saved:
             self._stop(self.not_saved)
-        parts = self._parts()
+        parts = self._digests()
         parts[resume_trace.INPUTS] = self._inputs
         parts[resume_trace.LEARNING_RATE] = ", ".join(map(repr, dict.fromkeys(rates)))
         if self.loop.counted_epoch is not None:
@@ -154,12 +154,12 @@ class CheckedRun(Run):
         self._epoch_before = epoch
         return begins
 
-    def _parts(self) -> dict[str, str]:
+    def _digests(self) -> dict[str, str]:
         try:
             parts = attached_parts(self._state) | unattached_parts(self.unsaved.find())
         except SnapshotError as error:
             self._stop(str(error))
-        random = self._random.digests()
+        random = self._parts.random.digests()
         return parts | {resume_trace.RANDOM_PREFIX + kind: random[kind] for kind in random}
 
     def _reach(self, moment: Moment) -> None:
@@ -168,7 +168,7 @@ class CheckedRun(Run):
 
     def _stop_with_snapshot(self) -> NoReturn:
         assert self.place.root is not None
-        self._publish_state()
+        self._steps.publish_state()
         deadline = time.monotonic() + _SNAPSHOT_SECONDS
         while newest_step(self.place.root, self.place.job) != self.finished:
             if self.writer.progressing():

@@ -47,7 +47,7 @@ def test_the_python_time_of_copies_is_paid_from_the_budget(tmp_path: Path) -> No
     for _ in range(3):
         job.step()
     job.run.close()
-    assert job.run._budget.credit_seconds < -3000
+    assert job.run._parts.budget.credit_seconds < -3000
     assert copier.wanted_interval() > 1
 
 
@@ -77,7 +77,7 @@ def test_the_side_thread_is_charged_and_puts_off_routine_checks_only(tmp_path: P
     job = CountingJob(tmp_path)
     side = job.run._side
     job.step()
-    eventually(lambda: job.run._budget.side_thread_seconds > 0)
+    eventually(lambda: job.run._parts.budget.side_thread_seconds > 0)
     job.run.close()
     side._stop_at = math.inf
     side._pace.pause_seconds = lambda _: 0.1
@@ -90,6 +90,8 @@ def test_the_side_thread_is_charged_and_puts_off_routine_checks_only(tmp_path: P
 
 
 def test_a_cached_layout_follows_the_placements_of_dtensors() -> None:
+    torch.cuda.set_device(1)
+    torch.cuda.init()
     dist.init_process_group("nccl", store=dist.HashStore(), rank=1, world_size=2)
     mesh = dist.init_device_mesh("cuda", (2,))
     layouts = LayoutCache()

@@ -147,7 +147,7 @@ def test_ranks_restore_in_a_group_that_was_made_without_a_backend(tmp_path: Path
         if expected is None:
             job.steps(2)
             job.run.copier.copy("test", seconds=0)
-            eventually(lambda: job.run._holders.found.step >= 1)
+            eventually(lambda: job.run._parts.holders.found.step >= 1)
         job.run.close()
         dist.barrier(device_ids=[dist.get_rank()])
 

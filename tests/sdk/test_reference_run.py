@@ -16,7 +16,7 @@ def test_a_step_carries_the_loss_of_the_reference_between_its_reports(tmp_path):
     reporter = ProgressReporter({"node": "n1", "job": "j1", "rank": 0}, {}, 0.0)
     seen = []
     with outrider.attach(place=place) as run:
-        until(lambda: run._reference.loss_at(1))
+        until(lambda: run._steps._reference.loss_at(1))
         for now in range(6):
             with run.step() as step:
                 step.report(loss=1.0)

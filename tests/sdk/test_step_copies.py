@@ -53,7 +53,9 @@ class Job:
         )
 
     def copy_every(self, steps):
-        self.run._on_compared(Holders(step=0, first=(0,), copied=frozenset({0}), every=steps))
+        self.run._parts.redundancy._on_compared(
+            Holders(step=0, first=(0,), copied=frozenset({0}), every=steps)
+        )
 
     def train(self, steps, accumulate=1):
         for _ in range(steps):
@@ -94,7 +96,7 @@ def test_the_first_steps_are_copied_before_the_ranks_are_compared(tmp_path, monk
         job.train(2)
         labels = job.run.copier.area.whole
         assert (0, EACH_STEP) in [(one.step, one.cause) for one in labels()]
-        job.run._on_compared(Holders(step=0, first=(0, 0)))
+        job.run._parts.redundancy._on_compared(Holders(step=0, first=(0, 0)))
         assert EACH_STEP not in [one.cause for one in labels()], "the state has a replica after all"
 
 
@@ -105,7 +107,7 @@ def test_a_periodic_snapshot_that_another_rank_leaves_out_is_no_failure(tmp_path
     with job.run:
         job.train(19)
         with mock.patch.object(job.run.copier, "copy", side_effect=DoubtedStepError):
-            job.run._periodic._begin(19, frozenset({0, 1}), common=True)
+            job.run._parts.periodic._begin(19, frozenset({0, 1}), common=True)
         job.train(1)
         job.run.writer.wait()
     assert states == ["begin"]
@@ -115,7 +117,7 @@ def test_no_long_interval_is_chosen_before_a_step_was_timed(job):
     job.copy_every(1)
     job.train(1)
     job.run.close()
-    assert job.run._info().every == 1
+    assert job.run._parts.redundancy._info().every == 1
 
 
 def test_a_large_buffer_is_copied_only_when_it_has_changed(job, monkeypatch):
@@ -179,7 +181,7 @@ def test_a_step_carries_the_overhead_and_what_a_fault_would_cost(tmp_path, monke
                 optimizer.step()
             until(lambda number=number: run.copier.newest(number))
             side_thread_seconds += 1e6
-            until(lambda: run._budget.side_thread_seconds == side_thread_seconds)  # noqa: B023
+            until(lambda: run._parts.budget.side_thread_seconds == side_thread_seconds)  # noqa: B023
         until(
             lambda: (
                 reported().get("rank_risk_steps") == 0 and reported().get("node_risk_steps") == 3

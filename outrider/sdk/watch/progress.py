@@ -162,7 +162,7 @@ class Progress:
             self._device.host_step = self.finished + 1, now_ns
             self._device.update()
 
-    def report(self, values: tuple[Any, ...]) -> None:
+    def report(self, values: Sequence[Any]) -> None:
         """Add figures of the step in flight, in the order of `cells.FIGURES`."""
         self._figures, self._nans = merge_figures(self._figures, self._nans, values)
 
@@ -225,7 +225,7 @@ class Progress:
 
 
 def merge_figures(
-    figures: tuple[float, ...], nans: int, values: tuple[Any, ...]
+    figures: tuple[float, ...], nans: int, values: Sequence[Any]
 ) -> tuple[tuple[float, ...], int]:
     """Return a step's figures, and which are a reported NaN, after another report.
 

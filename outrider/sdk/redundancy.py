@@ -1,0 +1,202 @@
+"""Make sure that a rank's state survives it: by a replica, or else by copies after each step."""
+
+import sys
+import time
+
+from outrider.sdk.log import warn_once
+from outrider.sdk.save.periodic import PeriodicSnapshots
+from outrider.sdk.save.snapshotter import RankContext
+from outrider.sdk.save.step_copier import StepCopier
+from outrider.sdk.settings import RunOptions
+from outrider.sdk.side_thread import SideThread
+from outrider.sdk.state.randomness import RandomGenerators
+from outrider.sdk.state.rank_states import proof_of
+from outrider.sdk.state.state_check import ReplicaCheck, next_record_step
+from outrider.sdk.state.training_state import TrainingState
+from outrider.snapshots.errors import SnapshotError
+from outrider.snapshots.replicas import RECORDS_KEPT, Holders, RankInfo, StateRecord
+
+
+def ranks_differ(state: TrainingState, options: RunOptions, random: RandomGenerators) -> bool:
+    """Return whether the ranks are known to need a shard each, before they are compared."""
+    return state.is_sharded or options.shards > 1 or random.mode["mode"] == "saved"
+
+
+class Redundancy:
+    """Has the ranks' states compared, and begins or ends this rank's copies by the result.
+
+    Attributes:
+        step_copier: makes copies after each step, while no other rank holds the same state.
+        had_step_copier: there was one at any time.
+        held: the last recorded fingerprints, by step.
+        proof: stands for them in the rank's small state.
+        is_closed: the run is ending, so no copier is started any more.
+    """
+
+    def __init__(
+        self,
+        context: RankContext,
+        state: TrainingState,
+        random: RandomGenerators,
+        side: SideThread,
+        periodic: PeriodicSnapshots,
+    ) -> None:
+        self._identity = context.identity
+        self._options = context.options
+        self._holders = context.holders
+        self._progress = context.progress
+        self._copier = context.copier
+        self._writer = context.writer
+        self._budget = context.budget
+        self._state = state
+        self._random = random
+        self._side = side
+        self._periodic = periodic
+        #: The next step at whose end the state is checked and recorded.
+        self._check_step = 0
+        self._first_checked = 0
+        self._replica_check: ReplicaCheck | None = None
+        self._drawn: dict[str, str] = {}
+        self.step_copier: StepCopier | None = None
+        self.had_step_copier = False
+        self.held: dict[str, str] = {}
+        self.proof = proof_of({})
+        self.is_closed = False
+
+    def start(self) -> None:
+        """Start the comparison, in a saved job of several ranks. Raises RuntimeError."""
+        root = self._identity.root
+        if not self._copier.not_saved and root is not None and self._identity.world > 1:
+            self._replica_check = ReplicaCheck(
+                self._identity,
+                root,
+                info=self._info,
+                on_compared=self._on_compared,
+                plan=self._periodic.plan,
+            )
+            self._replica_check.start()
+
+    def step_ended(self, step: int, *, is_saved_by_all: bool) -> None:
+        """Record what this rank holds, if all ranks do so at this step."""
+        if step >= self._check_step or (is_saved_by_all and self._replica_check is not None):
+            self._check_state(step)
+
+    def wait_for_first_comparison(self) -> None:
+        """Wait a moment for it: a short run does not know yet which ranks write snapshots."""
+        limits = self._options.limits
+        deadline = time.monotonic() + limits.patience_seconds
+        while self._replica_check and self._holders.found.step < 0 and time.monotonic() < deadline:
+            time.sleep(limits.poll_seconds)
+
+    def close(self) -> None:
+        """End the comparison and the copies, after what they have begun."""
+        if self._replica_check is not None:
+            self._replica_check.end()
+        if self.step_copier is not None:
+            self.step_copier.close()
+
+    def wait_for_records(self) -> None:
+        """Wait after `close` until this rank's last record is written: a snapshot needs it."""
+        if self._replica_check is not None:
+            self._writer.join(self._replica_check, self._options.limits.patience_seconds)
+
+    def _info(self) -> RankInfo:
+        copier = self.step_copier
+        files = self._side.agent_files()
+        return RankInfo(
+            node=self._side.node,
+            every=copier.wanted_interval() if copier else 1,
+            send_every=copier.wanted_send_interval() if copier else 1,
+            seeds=self._random.seeds,
+            rack=files.rack if files else "",
+            copies_at=files.copies_at if files else "",
+            partners=files.partners if files else 1,
+            always_copy=self._options.always_copy or self._changes_in_parts(),
+            drawn=self._drawn,
+        )
+
+    def _changes_in_parts(self) -> bool:
+        """Return whether a fault can come between two optimizers, when no rank has a whole step."""
+        return len(self._state.optimizers) > 1 and not self._state.is_sharded
+
+    def _on_compared(self, found: Holders) -> None:
+        """Copy the state after each step if no other node has it. Called by `ReplicaCheck`."""
+        self._holders.found = found
+        needed = self._identity.slot in found.copied and not self._copier.not_saved
+        if needed and not self._has_keeper() and not self._changes_in_parts():
+            if self._identity.slot == min(found.copied):
+                warn_once(
+                    "no agent",
+                    f"the states of {len(found.copied)} ranks are held by no other node, and no "
+                    "agent keeps copies of them: if one of these ranks is lost, the job resumes "
+                    "from a periodic snapshot",
+                )
+            return
+        self._copy_each_step(needed=needed)
+        # Also where this rank copies nothing: its node has to receive.
+        first, second = (
+            one.get(self._side.node, "") for one in (found.partners, found.second_partners)
+        )
+        self._side.set_partners((first, second), found.copies_key)
+        if (copier := self.step_copier) is not None:
+            copier.every = found.every
+            copier.send_every = found.send_every
+
+    def _has_keeper(self) -> bool:
+        """Return whether an agent or a launcher keeps this rank's copies when it is lost."""
+        return bool(self._identity.agent or self._identity.copies)
+
+    def copy_until_compared(self, *, differ: bool) -> None:
+        """Copy from the first step on if it may be needed: the ranks are compared only after it."""
+        expected = (
+            differ
+            or ranks_differ(self._state, self._options, self._random)
+            or self._options.always_copy
+        )
+        self._copy_each_step(needed=expected and self._has_keeper())
+
+    def _copy_each_step(self, *, needed: bool) -> None:
+        """Begin or end the copies after each step; some jobs need them whatever others hold."""
+        needed |= self._changes_in_parts() or (self._identity.world == 1 and self._has_keeper())
+        copier = self.step_copier
+        if needed and copier is None and not (self.is_closed or self._copier.not_saved):
+            copier = StepCopier(self._copier, self._budget)
+            copier.start()
+            self.had_step_copier = True
+            self.step_copier = copier
+        elif not needed and copier is not None:
+            self.step_copier = None
+            self._periodic.copies_each_step = False
+            copier.close()
+            self._copier.end_each_step()
+        self._periodic.copies_each_step = self.step_copier is not None
+
+    def _check_state(self, step: int) -> None:
+        """Check after the first optimizer step whether the state can be saved.
+
+        Then and at later steps, record what this rank holds.
+        """
+        first = not self._check_step
+        if first:
+            self._first_checked = step
+        if self._replica_check is None:
+            self._check_step = sys.maxsize
+        else:
+            self._check_step = next_record_step(step, self._first_checked)
+        try:
+            if first and (why := self._state.why_not_saved()):
+                self._copier.stop(why)
+                return
+            fingerprint = self._state.fingerprint(self._progress.boundary.data)
+            if first:
+                self._drawn = self._random.digests()
+            if self._random.mode["mode"] == "saved":  # no other rank has its random state
+                fingerprint += f".{self._identity.slot}"
+        except SnapshotError as error:
+            self._copier.stop(str(error))
+            return
+        kept = list(self.held.items())[1 - RECORDS_KEPT :]
+        self.held = dict([*kept, (str(step), fingerprint)])
+        self.proof = proof_of(self.held)
+        if self._replica_check is not None:
+            self._replica_check.add(StateRecord(step, fingerprint))

@@ -1,0 +1,413 @@
+"""What the SDK does on the training thread in each step.
+
+It is little: a few words in shared memory, and the rank's small state (`loop_state`). The side
+thread does everything else. An error in monitoring is logged once and never stops the training.
+"""
+
+import math
+import os
+import time
+from collections.abc import Callable
+from typing import Any, Final
+
+from outrider.protocol import cells
+from outrider.sdk.devices.device import Mark
+from outrider.sdk.log import info, warn_once
+from outrider.sdk.rank_parts import RankParts
+from outrider.sdk.restore.resume_check import probe_output
+from outrider.sdk.state.optimizers import AttachedOptimizer, has_hooks
+from outrider.sdk.state.rate_scale import scale_rate
+from outrider.sdk.watch.own_work import OwnWork
+from outrider.sdk.watch.parameter_changes import ParameterChanges
+from outrider.sdk.watch.progress import Boundary
+from outrider.sdk.watch.reference_run import ReferenceRun
+from outrider.snapshots.restore import newest_step
+
+#: More steps than gradients are accumulated over.
+_STEPS_WITHOUT_OPTIMIZER: Final = 1000
+#: After so many steps without an optimizer, and then twice as many, the state is looked at.
+_IDLE_STEPS_FIRST: Final = 8
+_LOSS: Final = cells.FIGURES.index("loss")
+_NORM: Final = cells.FIGURES.index("grad_norm")
+
+
+class StepLoop:
+    """Follows the begin of each step, its optimizer and its end.
+
+    Attributes:
+        changes: whether the trained parameters change.
+        in_step: the script is inside `run.step()`.
+        has_trained: a step has ended in this process, in a job with a folder for snapshots.
+        samples: as reported for the step in flight.
+    """
+
+    def __init__(self, parts: RankParts) -> None:
+        self._parts = parts
+        self._identity = parts.identity
+        self._options = parts.options
+        self._state = parts.state
+        self._device = parts.device
+        self._runs_behind = parts.runs_behind
+        self._random = parts.random
+        self._progress = parts.progress
+        self._loop = parts.loop
+        self._copier = parts.copier
+        self._redundancy = parts.redundancy
+        self._resumer = parts.resumer
+        self._pid = os.getpid()
+        self.steps_begun = 0
+        self.in_step = False
+        self.has_trained = False
+        self.samples: object = None
+        #: The optimizer was captured in a graph, whose replays call no hook.
+        self._replays = False
+        #: A snapshot is made of the last step, so its small state goes to the shared folder.
+        self._publishes = False
+        self._has_stepped = False
+        self._optimizer_ran = False
+        self._idle_steps_checked = _IDLE_STEPS_FIRST
+        self._scaler_updates = 0
+        self._diverged = False
+        options = parts.options
+        every = options.probe_every_steps or options.save_every_steps
+        self._probe_every = int(every or 0) if options.probe else 0
+        if options.probe and not every:
+            warn_once("probe", "probe is not used without save_every_steps or probe_every_steps")
+        self._hooks: list[Callable[[], None]] = []
+        optimizers = self._hook_optimizers()
+        self.changes = ParameterChanges(
+            lambda: (tensor for optimizer in optimizers for tensor in optimizer.trained()),
+            parts.device,
+        )
+        self._work = OwnWork(parts.device)
+        # One of the two has the loss, also in a pipeline.
+        is_outer = parts.identity.slot in (0, parts.identity.world - 1)
+        self._reference = ReferenceRun(parts.identity.reference if is_outer else "")
+
+    def _hook_optimizers(self) -> list[AttachedOptimizer]:
+        """Observe the optimizers and scale their rates; return those that are observed."""
+        attached = observed = list(self._state.optimizers.values())
+        hook = self._before_optimizer
+        if self._copier.not_saved:
+            hook = self._note_update
+            if not all(has_hooks(each.outer) and each.outer is each.inner for each in attached):
+                observed = []
+        self._hooks += [optimizer.before_change(hook) for optimizer in observed]
+        if (scale := self._options.lr_scale) != 1:
+            scaled = (optimizer.inner for optimizer in attached if has_hooks(optimizer.inner))
+            self._hooks += [scale_rate(optimizer, scale) for optimizer in scaled]
+        return observed
+
+    def close(self) -> None:
+        """Stop observing the script's objects."""
+        for remove in self._hooks:
+            remove()
+        self._loop.close()
+        self.changes.close()
+        self._work.stop()
+
+    def begin(self) -> None:
+        """Record that a step begins."""
+        try:
+            if not self.steps_begun and self._resumer is not None:
+                self._resumer.retire_later(self._progress.finished)
+            if self.steps_begun.bit_count() == 1:  # after 1, 2, 4, 8, .. steps
+                self._look_for_changes()
+                self._look_for_unsaved_state()
+            self._loop.step_begins()
+            if self._publishes:
+                self.publish_state()
+            if self._progress.ending:  # another step would only be lost
+                self._parts.writer.join(self._parts.side, 2 * self._options.limits.publish_seconds)
+            now = time.monotonic_ns()
+            if not self._progress.training:
+                self._enter_train(now)
+            if self._random.reseeds:
+                self._random.seed_step(self._progress.finished + 1)
+            self._progress.begin_step(now)
+            if self._replays:
+                self._before_optimizer()
+        except Exception as error:  # monitoring must not stop the training
+            warn_once("begin", f"error in monitoring of steps, training goes on: {error!r}")
+        self.steps_begun += 1
+
+    def end(self) -> None:
+        """Record that the step has ended, and save it if that is due."""
+        progress = self._progress
+        step = progress.finished + 1
+        try:
+            if not progress.page.motion & 1:  # no optimizer ran
+                if self._redundancy.step_copier is not None:
+                    self._redundancy.step_copier.before_optimizer()
+                self._mark_moving()
+            self._observe(step)
+            figures, nans = progress.pop_figures(self._learning_rate)
+            ended = None
+            if not self._copier.not_saved:
+                loss = _reported(figures, nans, _LOSS)
+                ended = self._record_boundary(step, loss)
+                if self._parts.side.wants_figures and self._resumer is not None:
+                    self._note_figures(step, loss, _reported(figures, nans, _NORM))
+            if self._runs_behind:
+                progress.end_step(figures, nans, ended or self._device.mark())
+                progress.update()
+            else:
+                progress.end_step(figures, nans)
+            if self._random.reseeds:
+                self._random.seed_all(step + 1)
+            if not self._copier.not_saved and progress.boundary.step == step:
+                self._save_if_due(step)
+                if self._runs_behind:
+                    self._parts.device_steps.catch_up(self._progress.durations)
+            elif self._parts.states is not None:
+                self._parts.states.note_step(step)
+            if self._parts.recorder is not None and not self.has_trained:
+                self.has_trained = True
+                progress.update()  # the rank's file in memory has only now been made
+                self._parts.recorder.record_now()
+        except Exception as error:  # monitoring must not stop the training
+            progress.finished = step
+            warn_once("end", f"error in monitoring of steps, training goes on: {error!r}")
+
+    def set_phase(self, name: cells.Phase) -> None:
+        """Record a phase; copy the last step if an evaluation begins."""
+        now = time.monotonic_ns()
+        if name == "train" and not self._progress.training:
+            self._enter_train(now)
+            return
+        begins_evaluation = name == "eval" and self._progress.training and not self.in_step
+        self._progress.set_phase(name, now)
+        if begins_evaluation:
+            self._copy_early()
+
+    def _copy_early(self) -> None:
+        if (
+            self._parts.recorder is None
+            or self._copier.not_saved
+            or self._redundancy.is_closed
+            or os.getpid() != self._pid
+        ):
+            return
+        try:
+            self._parts.early_copies.copy(self._redundancy.step_copier)
+        except Exception as error:  # monitoring must not stop the training
+            warn_once("early copy", f"error in copying, training goes on: {error!r}")
+
+    def is_skipped(self) -> bool:
+        """Return whether a replay has shown the batch of the step in flight to be bad."""
+        self._parts.odd_steps.can_skip = True
+        step = self._progress.finished + 1
+        skipped = self._resumer.skipped if self._resumer is not None else ()
+        if not any(first <= step <= last for first, last in skipped):
+            return False
+        info(f"step {step} is skipped: it has a bad batch", always=self._identity.slot == 0)
+        return True
+
+    def publish_state(self) -> None:
+        """Have the small state of the last step that can be saved written beside its snapshot."""
+        self._publishes = False
+        states = self._parts.states
+        boundary = self._progress.boundary
+        if self._parts.recorder is not None and states is not None and self.has_trained:
+            arguments = (boundary.step, self._redundancy.proof, dict(boundary.parts))
+            self._parts.recorder.add(lambda: states.publish(*arguments))
+
+    def _look_for_changes(self) -> None:
+        """Find out whether the script has changed the state since the last step's end."""
+        progress = self._progress
+        stamp = progress.boundary.stamp
+        if stamp is None or not progress.training or progress.boundary.step != progress.finished:
+            return
+        groups = self._state.tensor_groups()
+        why = stamp.why_replaced(groups) or stamp.why_written(groups)
+        if why or (not self._runs_behind and stamp.why_other_values(groups)):
+            self._copier.changes_between_steps = True
+
+    def _look_for_unsaved_state(self) -> None:
+        is_saved = self._resumer is not None and not self._copier.not_saved
+        if is_saved and self._identity.slot == 0 and not self._device.is_capturing():
+            self._parts.unsaved.check(self.steps_begun)
+
+    def _learning_rate(self) -> float:
+        return self._state.learning_rate() * self._options.lr_scale
+
+    def _note_figures(self, step: int, loss: float | None, norm: float | None) -> None:
+        samples = self.samples
+        self.samples = None
+        boundary = self._progress.boundary
+        try:
+            position = boundary.data if boundary.step == step else None
+            self._parts.odd_steps.add(step, loss, norm, samples, position)
+        except Exception as error:  # the script may report anything as its samples
+            warn_once("figures", f"the figures of step {step} were not reported: {error!r}")
+
+    def _observe(self, step: int) -> None:
+        """Add to a step's figures what the SDK finds out itself."""
+        progress = self._progress
+        work = self._work
+        if not self._has_stepped:
+            self._has_stepped = True
+            work.start(self._state.models.values(), self.changes.trained)
+        if (seconds := work.pop_seconds()) is not None:
+            if progress.has_reported("compute_s") or progress.has_reported("wait_s"):
+                work.stop()  # the script's own measure cannot be compared with another
+            else:
+                progress.report(
+                    [seconds if name == "compute_s" else None for name in cells.FIGURES]
+                )
+        self.changes.step_ended(self._state.scaler_updates())
+        progress.observe(self.changes.unchanged, work.stage, self._reference.loss_at(step))
+
+    def _save_if_due(self, step: int) -> None:
+        due = self._parts.periodic.may_be_due(step)
+        common = due and self._parts.periodic.is_common(step)
+        self._redundancy.step_ended(step, is_saved_by_all=common)
+        self._loop.keep(self._redundancy.proof)
+        if self._probe_every and (step + 1) % self._probe_every == 0:
+            try:
+                self._progress.boundary = self._progress.boundary._replace(probe=self._probe())
+            except Exception as error:  # the script's own code
+                warn_once("probe", f"probe failed, snapshots are saved without it: {error!r}")
+        if due and not self._copier.not_saved and not self._progress.ending:
+            self._publishes = self._parts.periodic.save(step, common=common)
+        if self._copier.changes_between_steps:
+            self._copy_early()
+        self._parts.budget.settle(time.monotonic())
+        if self._redundancy.step_copier is not None and not self._copier.not_saved:
+            self._redundancy.step_copier.step_ended(step)
+        if self._copier.requested:
+            self._copier.make_requested()
+
+    def _probe(self) -> list[float]:
+        assert self._options.probe is not None
+        return probe_output(self._options.probe, self._state.models.values(), self._random)
+
+    def _record_boundary(self, step: int, loss: float | None) -> Mark | None:
+        """Record what a copy of this step needs and the next step changes.
+
+        A step in which no optimizer ran leaves gradients that the next one needs and no copy has.
+        Parameters and moments are still those of the step before, which remains the one to save.
+
+        Returns:
+            The end of a step that can be saved, on a device.
+        """
+        self._parts.periodic.step_ended(loss)
+        if loss is not None and (why := self._parts.losses.add(step, loss)):
+            self._parts.report_mismatch(why)
+        before = self._scaler_updates
+        self._scaler_updates = self._state.scaler_updates()
+        changed = (
+            self._optimizer_ran or self._scaler_updates != before or not self._state.optimizers
+        )
+        self._optimizer_ran = False
+        if (end := self._loop.step_ended(step, can_be_saved=changed)) is not None:
+            losses = tuple(self._parts.losses.recent)
+            stamp = self._state.stamp(end.small, samples=not self._device.is_capturing())
+            ended = self._device.mark() if self._runs_behind else None
+            if ended is not None:
+                self._parts.device_steps.step_ended(step, ended)
+            self._progress.boundary = Boundary(step, *end, loss, losses, stamp)
+            return ended
+        if step - self._progress.boundary.step >= self._idle_steps_checked:
+            self._idle_steps_checked *= 2
+            self._report_unseen_updates()
+        if step >= _STEPS_WITHOUT_OPTIMIZER and self._progress.boundary.step < 0:
+            warn_once(
+                "no optimizer",
+                f"nothing was saved yet: the attached optimizer has not run in {step + 1} steps",
+            )
+        return None
+
+    def _report_unseen_updates(self) -> None:
+        """Warn if steps without an optimizer do more than accumulate gradients."""
+        boundary = self._progress.boundary
+        if boundary.stamp is None or self._device.is_capturing():
+            return
+        groups = self._state.tensor_groups()
+        stamp = boundary.stamp
+        if why := stamp.why_written(groups) or stamp.why_other_values(groups):
+            warn_once(
+                "unseen updates",
+                f"the steps after step {boundary.step} are not saved: {why}. Capture a graph of "
+                "the optimizer after `attach`, and attach every optimizer",
+            )
+
+    def _enter_train(self, now_ns: int) -> None:
+        """Begin the phase `train`, unaffected by random numbers drawn in the phase before."""
+        self._progress.enter_train(now_ns)
+        if self._random.reseeds:
+            self._random.seed_all(self._progress.finished + 1)
+
+    def _before_optimizer(self) -> None:
+        if self._device.is_capturing():
+            self._replays = True
+            return
+        self._optimizer_ran = True
+        self._note_update()
+        self._moving()
+
+    def _note_update(self) -> None:
+        may_skip = any(one.may_skip() for one in self._state.optimizers.values())
+        self.changes.optimizer_runs(may_skip=may_skip)
+
+    def _moving(self) -> None:
+        """Mark that the state changes from now on, after the copy of the last step is made."""
+        page = self._progress.page
+        if page.motion & 1:
+            return
+        if self._redundancy.step_copier is not None:
+            self._redundancy.step_copier.before_optimizer()
+        if not self._diverged and self._progress.has_diverged():
+            self._save_before_nan()
+        try:
+            self._parts.device_steps.state_changes(self._progress.boundary)
+        except Exception as error:  # monitoring must not stop the training
+            warn_once("device", f"error in monitoring of the device, training goes on: {error!r}")
+        self._mark_moving()
+
+    def _mark_moving(self) -> None:
+        self._progress.page.moving()
+        if self._redundancy.had_step_copier:
+            # After the mark: a copy that was launched until then may count as whole, also one that
+            # the training thread has given up waiting for.
+            self._device.order_after_copy()
+
+    def _save_before_nan(self) -> None:
+        """Save the last step, once, if the optimizer is about to apply gradients with NaN.
+
+        The training waits, for at most `publish_seconds`: it has nothing left to lose, and the
+        restart that follows this step's report would end the writing. A loss scaler skips such
+        steps by itself.
+        """
+        root = self._identity.root
+        if self._state.has_scaler or root is None:
+            return
+        try:
+            parameters = [
+                one for optimizer in self._state.optimizers.values() for one in optimizer.trained()
+            ]
+            if all(one.grad is None or _is_finite(one.grad) for one in parameters):
+                return  # the script has mended them
+            self._diverged = True
+            step = self._progress.boundary.step
+            now = time.monotonic()
+            deadline = now + self._options.limits.publish_seconds
+            if all(map(_is_finite, parameters)):
+                if self._parts.snapshotter.write_unordered(now):
+                    self._parts.writer.wait(deadline)
+            elif self._identity.world > 1 and step >= 0:  # a replica may still be sound
+                while newest_step(root, self._identity.job) != step and time.monotonic() < deadline:
+                    time.sleep(self._options.limits.poll_seconds)
+        except Exception as error:  # monitoring must not stop the training
+            warn_once("before nan", f"the step before NaN was not saved: {error!r}")
+
+
+def _reported(figures: tuple[float, ...], nans: int, index: int) -> float | None:
+    """Return one of a step's figures; None: it was not reported."""
+    return figures[index] if nans >> index & 1 or not math.isnan(figures[index]) else None
+
+
+def _is_finite(tensor: Any) -> bool:
+    """Return whether this rank's part of a tensor is finite, without a collective."""
+    local = tensor.to_local() if hasattr(tensor, "to_local") else tensor
+    return bool(local.isfinite().all())
