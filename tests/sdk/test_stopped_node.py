@@ -1,0 +1,43 @@
+"""Which copies a stopped launcher writes, and when it gives one up."""
+
+import pytest
+
+from outrider.protocol import area as areas
+from outrider.protocol.area import EACH_STEP, CopyArea, Label
+from outrider.sdk.save.stopped_node import StoppedNode, write_copies
+from outrider.snapshots import files
+from outrider.snapshots.errors import SnapshotError
+from outrider.snapshots.shard import lay_out
+
+
+def node_with_copy(folder, *, run=1, attempt=2, cause=EACH_STEP):
+    facts = {"job": "j", "step": 7, "run": {"number": run}}
+    head = lay_out({}, facts).head
+    areas.create(path := folder / "area", copy_bytes=len(head))
+    area = CopyArea.open(path)
+    label = Label(half=0, state="whole", attempt=attempt, step=7, length=len(head), cause=cause)
+    area.view(label)[:] = head
+    area.mark(label)
+    copies = [(0, str(path)), (1, str(folder / "gone"))]
+    return area, StoppedNode(copies=copies, root=str(folder), job="j", world=2, attempt=2, fence=0)
+
+
+@pytest.mark.parametrize("other", [{"run": 2}, {"attempt": 1}, {"cause": "stall"}])
+def test_copies_of_another_run_or_attempt_or_cause_are_left(tmp_path, other):
+    _, node = node_with_copy(tmp_path, **other)
+    assert write_copies(node) is None
+    assert not (tmp_path / "j").exists()
+
+
+def test_a_copy_that_its_rank_overwrites_meanwhile_leaves_no_shard(tmp_path, monkeypatch):
+    area, node = node_with_copy(tmp_path)
+    write = files.write_new
+
+    def write_while_the_rank_copies(path, chunks):
+        area.mark(Label(half=0, state="writing", attempt=2, step=9))
+        write(path, chunks)
+
+    monkeypatch.setattr(files, "write_new", write_while_the_rank_copies)
+    with pytest.raises(SnapshotError, match="rank 0 has replaced its copy"):
+        write_copies(node)
+    assert not [path for path in (tmp_path / "j").rglob("*") if path.is_file()]
