@@ -149,10 +149,10 @@ def test_a_rank_that_outlives_an_abort_after_three_seconds_saves_the_step_before
     assert read_shard(shard).tree["model"]["main"]["weight"].unique().item() == last
 
 
-def test_this_version_has_every_function_that_the_sdk_replaces() -> None:
+def test_torch_and_torchdata_have_every_function_that_the_sdk_replaces() -> None:
     warnings.simplefilter("ignore")  # of the libraries' imports
-    libraries = {patch: patch.value.module.partition(".")[0] for patch in Patch}
-    checked = [patch for patch in Patch if importlib.util.find_spec(libraries[patch])]
+    libraries = list(filter(importlib.util.find_spec, ("torch", "torchdata")))
+    checked = [patch for patch in Patch if patch.value.module.partition(".")[0] in libraries]
     for patch in checked:
         importlib.import_module(patch.value.module)
     assert Patch.DDP_PRE_FORWARD in checked
