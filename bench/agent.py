@@ -38,10 +38,10 @@ from typing import Any
 from agent_link import measure as measure_link
 
 from drills.harness.emulated_node import EmulatedNode
-from drills.harness.fake_witness import AgentClient, FakeWitness
 from drills.harness.ports import free_port
 from outrider.config.security import SecuritySection, write_secret
 from outrider.protocol import progress_page
+from testbed.fake_witness import AgentClient, FakeWitness
 
 RANKS = 8
 #: Number of the system call `perf_event_open`, by architecture.

@@ -11,7 +11,7 @@ import subprocess
 import sys
 import time
 
-from drills.simulate.node_check import FAULTS, SimulatedNodes
+from testbed.simulated_node_check import FAULTS, SimulatedNodes
 
 REAL_FAULTS = [fault for fault in FAULTS if fault != "frozen"]
 

@@ -19,7 +19,7 @@ from selenium import webdriver
 from selenium.webdriver.common.by import By
 
 from dashboards.console.feed import Feed
-from drills.harness.console_site import (
+from testbed.console_site import (
     CHROMIUM_FLAGS,
     OPERATOR,
     ConsoleSite,

@@ -18,11 +18,11 @@ from typing import Any
 from aiohttp import web
 
 from detectors.ledger import make_ledger
-from drills.harness.deliveries import SECRET, Leader, Receiver, row, until
-from drills.harness.kill_loop import CONFIG, run_kill_loop, unreliable_answer
 from drills.harness.site_client import receiving
 from drills.harness.site_processes import SiteProcesses
 from outrider.config.ledger import LedgerSection
+from testbed.deliveries import SECRET, Leader, Receiver, row, until
+from testbed.kill_loop import CONFIG, run_kill_loop, unreliable_answer
 
 
 class TimedReceiver(Receiver):

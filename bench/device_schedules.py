@@ -3,7 +3,7 @@
     python bench/device_schedules.py [SCHEDULES [FIRST_SEED]]
 
 A schedule orders host, device, copier, abort and kill, with the host 0 to 3 steps ahead; see
-`drills/accelerator/sdk_schedules.py`. Exit status 1 if a half of the copy area is labelled whole
+`testbed/sdk_schedules.py`. Exit status 1 if a half of the copy area is labelled whole
 and does not hold its step, or if the last step before a hang cannot be saved.
 """
 
@@ -15,8 +15,8 @@ from collections import Counter
 from pathlib import Path
 
 from drills.accelerator import backend
-from drills.accelerator.sdk_schedules import play_seeds
 from drills.job import preload
+from testbed.sdk_schedules import play_seeds
 
 #: Schedules in one process: the device keeps every stream that was ever made.
 BATCH = 100

@@ -2,7 +2,7 @@
 
     python bench/large_job.py --nodes 1250 [--etcd] [--json]
 
-The nodes are emulated (`drills/large_job`), with eight ranks each. The job starts, trains, loses a
+The nodes are emulated (`testbed/large_job`), with eight ranks each. The job starts, trains, loses a
 GPU, loses two more of which one during the restart, and loses a node; then all its ranks fail.
 docs/measurements.md explains the figures. With `--json` the last line is one JSON object.
 """
@@ -19,8 +19,8 @@ import time
 from pathlib import Path
 
 from drills.harness.processes import DrillError
-from drills.large_job.scenario import LargeJob
-from drills.large_job.site import LargeSite
+from testbed.large_job.scenario import LargeJob
+from testbed.large_job.site import LargeSite
 
 
 async def measure(options: argparse.Namespace, folder: Path) -> dict[str, float]:

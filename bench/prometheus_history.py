@@ -3,7 +3,7 @@
     python bench/prometheus_history.py --nodes 1250 --step 60
 
 A quarter of the nodes gets one fault or decoy, and Prometheus itself is down for three hours. The
-storage is written directly (`drills/prometheus_history`): series with equal samples share their
+storage is written directly (`testbed/prometheus_history`): series with equal samples share their
 chunks, so Prometheus decodes every sample but reads little from its disk.
 """
 
@@ -19,10 +19,10 @@ from collections import Counter
 from pathlib import Path
 
 from detectors.witness.prometheus_watch import PrometheusWatch
-from drills.prometheus_history.site import HOUR, Site, prometheus
 from outrider.config.prometheus import PrometheusSection
 from outrider.fleet import Fleet, Node
 from outrider.system.clock import ManualClock
+from testbed.prometheus_history.site import HOUR, Site, prometheus
 
 #: Run by a small process, because a child's peak of memory begins at the size of its parent.
 MEASURED = """

@@ -12,8 +12,8 @@ import tempfile
 import time
 from pathlib import Path
 
-from drills.prometheus_history.stores import STORES
-from drills.prometheus_history.variations import Variation
+from testbed.prometheus_history.stores import STORES
+from testbed.prometheus_history.variations import Variation
 
 #: Variations in one store.
 BATCH = 25

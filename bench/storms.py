@@ -9,7 +9,7 @@ The times include making the signals, and the heartbeats of the storm and the 40
 import argparse
 import time
 
-from drills.large_job.storms import STORMS, StormSite
+from testbed.large_job.storms import STORMS, StormSite
 
 
 def measure(name: str, nodes: int) -> tuple[float, StormSite]:

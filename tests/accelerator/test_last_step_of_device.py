@@ -14,7 +14,6 @@ from device_steps import DEVICE, causes, eventually, in_thread, log_lines
 import outrider
 from drills.accelerator import BACKEND, control
 from drills.accelerator.runtime import RUNTIME
-from drills.accelerator.sdk_schedules import plain, play_seeds
 from drills.accelerator.watchdog import ErrorHandling
 from outrider.protocol.area import EACH_STEP
 from outrider.sdk import overhead
@@ -24,6 +23,7 @@ from outrider.sdk.settings import Limits, RankIdentity, RunOptions
 from outrider.snapshots.errors import SnapshotError
 from outrider.snapshots.replicas import Holders
 from outrider.snapshots.shard import read_shard
+from testbed.sdk_schedules import plain, play_seeds
 
 pytestmark = pytest.mark.real
 

@@ -10,9 +10,9 @@ from aiohttp.test_utils import TestServer
 
 from alerts.schedulers.kubernetes import KubernetesScheduler
 from detectors.ledger import make_ledger
-from drills.harness.deliveries import SECRET, Leader, Receiver
 from outrider.config.ledger import LedgerSection
 from outrider.config.targets import KubernetesTarget
+from testbed.deliveries import SECRET, Leader, Receiver
 
 
 @pytest.fixture

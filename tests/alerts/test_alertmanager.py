@@ -20,12 +20,12 @@ from alerts.rules.alertmanager_config import configuration
 from alerts.rules.prometheus import rule_file
 from alerts.rules.yaml import dump
 from alerts.targets.alertmanager import AlertmanagerSender
-from drills.harness.deliveries import Leader, row, until
 from drills.harness.ports import free_port
-from drills.harness.stored_incidents import incident_write
 from outrider.catalogue import FAULTS
 from outrider.config.alerts import AlertsConfig, Receiver
 from outrider.config.targets import AlertmanagerTarget
+from testbed.deliveries import Leader, row, until
+from testbed.stored_incidents import incident_write
 
 pytestmark = pytest.mark.real
 

@@ -7,9 +7,9 @@ from pathlib import Path
 import pytest
 
 from alerts.targets.command import CommandSender
-from drills.harness.deliveries import row
 from outrider.config.targets import CommandTarget
 from outrider.system.site_commands import run_command
+from testbed.deliveries import row
 
 #: Starts a process that outlives it and keeps its output open, like ssh's shared connection.
 CHILD = "import subprocess; subprocess.Popen([sys.executable, '-c', 'import time; time.sleep(45)'])"

@@ -13,11 +13,11 @@ from alerts.disabled_targets import CircuitBreaker, disabled_targets, enable_tar
 from alerts.registry import make_senders
 from detectors.ledger import make_ledger
 from detectors.ledger.protocol import Control, Lease, Ledger
-from drills.harness.deliveries import SECRET, Leader, row, until
-from drills.harness.stored_incidents import encoded
 from outrider.config.alerts import AlertsConfig
 from outrider.config.targets import Target
 from outrider.incidents import ResultDetail
+from testbed.deliveries import SECRET, Leader, row, until
+from testbed.stored_incidents import encoded
 
 QUICK = {
     "poll_seconds": 0.01,

@@ -3,10 +3,10 @@
 import pytest
 
 from alerts.registry import make_senders
-from drills.harness.deliveries import row
 from outrider.config.alerts import AlertsConfig
 from outrider.config.targets import ExtensionTarget
 from outrider.errors import InputError
+from testbed.deliveries import row
 
 MODULE = """
 import msgspec

@@ -13,9 +13,9 @@ from alerts.schedulers.base import SchedulerError, SchedulerSender
 from alerts.schedulers.kube_api import KubeApi
 from alerts.schedulers.slurm import SlurmScheduler
 from alerts.schedulers.slurm_api import RestApi, ScontrolApi, parse_node
-from drills.harness.deliveries import row
 from outrider.config.alerts import SpareCheck
 from outrider.config.targets import KubernetesTarget, SlurmTarget
+from testbed.deliveries import row
 
 PATHS = json.dumps({"paths": {"/slurm/v0.0.38/nodes": {}, "/slurm/v0.0.40/nodes": {}}})
 

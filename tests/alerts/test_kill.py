@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from drills.harness.kill_loop import run_kill_loop, unreliable_answer
+from testbed.kill_loop import run_kill_loop, unreliable_answer
 
 KILLS = 50
 

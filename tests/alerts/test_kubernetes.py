@@ -20,9 +20,9 @@ from alerts.schedulers.base import SchedulerError, SchedulerSender, carry_out
 from alerts.schedulers.kube_objects import Owner
 from alerts.schedulers.kubernetes import KubernetesScheduler
 from alerts.webhook_schema import Data, Message
-from drills.harness.deliveries import row
 from outrider.config.alerts import SpareCheck
 from outrider.incidents import Replace
+from testbed.deliveries import row
 
 NODES = ["n1", "n2", "n3", "n9"]
 

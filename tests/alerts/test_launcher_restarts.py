@@ -9,10 +9,10 @@ from alerts.deliverer import Deliverer
 from alerts.registry import make_senders
 from alerts.schedulers.launcher import LauncherRestarts
 from detectors.ledger.protocol import Control
-from drills.harness.deliveries import Leader, Receiver, row, until
-from drills.harness.stored_incidents import encoded
 from outrider.config.alerts import AlertsConfig, SpareCheck
 from outrider.config.targets import Target
+from testbed.deliveries import Leader, Receiver, row, until
+from testbed.stored_incidents import encoded
 
 LOST = [{"slot": 1, "from": "n2", "to": None}]
 

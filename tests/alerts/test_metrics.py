@@ -12,11 +12,11 @@ import pytest
 from alerts.deliverer import DelivererMetrics
 from detectors.ledger.protocol import LedgerError
 from detectors.witness.api import server
-from drills.harness.deliveries import Leader, row
 from drills.harness.ports import free_port
 from outrider.config.alerts import AlertsConfig
 from outrider.errors import InputError
 from outrider.metrics import METRICS
+from testbed.deliveries import Leader, row
 
 
 async def test_exposes_attempts_breakers_and_rows(leader: Leader) -> None:

@@ -20,8 +20,8 @@ from test_alertmanager import Pager
 
 from alerts.commands import rules
 from detectors.operators.up import write_starter
-from drills.harness.deliveries import until
 from drills.harness.ports import free_port
+from testbed.deliveries import until
 
 ROOT = Path(__file__).parents[2]
 PAGE = ROOT / "docs/how-to/alerting.md"

@@ -11,13 +11,13 @@ from alerts.node_checks import NodeCheckRunner, result_signal
 from alerts.schedulers.spare_check import refuse_unfit_spares
 from alerts.webhook_schema import Data
 from detectors.core.node_service import NodeCheck
-from drills.harness.deliveries import Leader, until
 from outrider.config.alerts import SpareCheck
 from outrider.config.site import read_config
 from outrider.errors import InputError
 from outrider.incidents import Replace
 from outrider.signals import Signal
 from outrider.system.site_commands import CommandResult
+from testbed.deliveries import Leader, until
 
 SCRIPT = """case {node} in
 n1) echo tested with {nodes};;

@@ -33,13 +33,13 @@ from alerts.targets.webhook import signed_headers
 from alerts.webhook_schema import read_message, schema_text
 from detectors.ledger import make_ledger
 from detectors.ledger.views import IncidentView, read_view
-from drills.harness.deliveries import SECRET, Leader, body, row
-from drills.harness.stored_incidents import encoded
 from outrider.catalogue import FAULTS
 from outrider.config.alerts import AlertsConfig, Redaction
 from outrider.config.ledger import LedgerSection
 from outrider.config.targets import NotifyTarget
 from outrider.errors import InputError
+from testbed.deliveries import SECRET, Leader, body, row
+from testbed.stored_incidents import encoded
 
 ROOT = Path(__file__).parents[2]
 REFUSED = {

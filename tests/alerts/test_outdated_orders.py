@@ -5,7 +5,7 @@ import pytest
 
 from alerts.schedulers.outdated import outcome_if_outdated
 from detectors.ledger.views import CouncilView
-from drills.harness.deliveries import row
+from testbed.deliveries import row
 
 RESTART = msgspec.structs.replace(row("a", "job.restart.requested", job="llm"), action="restart")
 DRAIN = msgspec.structs.replace(row("b", "node.drain.requested", node="n1"), action="drain")

@@ -10,9 +10,9 @@ import pytest
 from alerts.registry import make_senders
 from alerts.sender import Attempt
 from detectors.ledger.protocol import Control, Origin, encode_body
-from drills.harness.deliveries import Leader, row, until
 from outrider.config.alerts import AlertsConfig, SpareCheck
 from outrider.config.targets import NodeRepairTarget
+from testbed.deliveries import Leader, row, until
 
 SUBJECT = {"node": "n2", "pci": "0000:3b:00"}
 ORDER = row("r", "node.repair.requested", node="n2", repair="reset_gpu", subject=SUBJECT)

@@ -37,11 +37,11 @@ from alerts.schedulers.slurm_api import (
     parse_node,
 )
 from alerts.webhook_schema import Data
-from drills.harness.deliveries import row
 from outrider.config.alerts import SpareCheck
 from outrider.config.targets import HostsTarget, KubernetesTarget, SlurmTarget
 from outrider.incidents import Replace
 from outrider.parsers.hostlist import expand
+from testbed.deliveries import row
 
 NODES = ("n1", "n2", "n3", "n9")
 

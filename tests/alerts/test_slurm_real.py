@@ -21,11 +21,11 @@ from alerts.schedulers.slurm import SlurmScheduler
 from alerts.schedulers.slurm_api import RestApi, make_api
 from alerts.schedulers.slurm_suspensions import suspension_signal
 from alerts.webhook_schema import Data
-from drills.harness.deliveries import until
 from drills.harness.slurm import SlurmCluster, slurm_major_version
 from outrider.config.targets import SlurmTarget
 from outrider.incidents import Replace
 from outrider.protocol.wire import Order
+from testbed.deliveries import until
 
 pytestmark = pytest.mark.real
 

@@ -12,9 +12,9 @@ from tls_files import authority, signed
 
 from alerts.redact import Redactor
 from alerts.targets.webhook import WebhookSender
-from drills.harness.deliveries import row
 from outrider.config.targets import Target
 from outrider.errors import InputError
+from testbed.deliveries import row
 
 pytestmark = pytest.mark.real
 

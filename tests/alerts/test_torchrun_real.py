@@ -10,10 +10,10 @@ import pytest
 
 from alerts.schedulers.hosts import HostsScheduler
 from alerts.webhook_schema import Data
-from drills.harness.deliveries import until
 from drills.harness.ports import free_ports
 from outrider.config.targets import HostsTarget
 from outrider.incidents import Replace, ResultDetail
+from testbed.deliveries import until
 
 pytestmark = pytest.mark.real
 

@@ -16,7 +16,6 @@ from collectors.agent.transport import WitnessLink
 from detectors.operators.doctor import request_orders
 from detectors.witness.api import server
 from detectors.witness.api.client import Client
-from drills.harness.deliveries import until
 from outrider.config.security import SecuritySection, write_secret
 from outrider.config.site import Config, read_config
 from outrider.config.witness import Member, WitnessSection
@@ -24,6 +23,7 @@ from outrider.errors import InputError, OutriderError
 from outrider.protocol.wire import encode_acknowledgement, encode_orders
 from outrider.signals import Signal, decode_batch
 from outrider.system.tls import client_context, server_context
+from testbed.deliveries import until
 
 pytestmark = pytest.mark.real
 

@@ -6,13 +6,13 @@ from collections import Counter
 
 import pytest
 
-from drills.simulate.node_check import FAULTS, LINK_SPEED, SimulatedNodes
 from outrider.check_nodes.output import as_json, as_text, node_results
 from outrider.check_nodes.peers import Part, SlowParts
 from outrider.check_nodes.procedure import Criteria
 from outrider.check_nodes.records import Inventory, Outcome
 from outrider.errors import OutriderError
 from outrider.fleet import Node
+from testbed.simulated_node_check import FAULTS, LINK_SPEED, SimulatedNodes
 
 DEAD = Outcome(failure="no result within 60 s")
 SLOW = Outcome(LINK_SPEED / 5)

@@ -7,9 +7,9 @@ import sys
 from pathlib import Path
 
 from drills.harness.emulated_node import EmulatedNode
-from drills.harness.fake_witness import FakeWitness
 from drills.harness.ports import free_port
 from outrider.config.security import SecuritySection, write_secret
+from testbed.fake_witness import FakeWitness
 
 
 class Site:

@@ -19,10 +19,10 @@ from agent_site import Site
 import outrider
 from collectors.agent.spool import read_segment
 from drills.harness.emulated_node import EmulatedNode
-from drills.harness.fake_witness import AgentClient
 from outrider.config.security import write_secret
 from outrider.launcher.agent_link import AgentLink, report_preflight
 from outrider.protocol import area, cells, progress_page
+from testbed.fake_witness import AgentClient
 
 pytestmark = pytest.mark.real
 

@@ -18,11 +18,11 @@ from agent_site import Site
 
 from collectors.agent.local_socket import EVENTS_BURST, EVENTS_PER_SECOND, JOB_NAMES_MAX, RANK_KINDS
 from collectors.agent.slots import SLOTS_MAX
-from drills.harness.fake_witness import AgentClient
 from outrider.protocol import area, progress_page
 from outrider.protocol.cells import SideCell
 from outrider.signals import KINDS
 from outrider.system.linux import F_ADD_SEALS, F_SEAL_WRITE
+from testbed.fake_witness import AgentClient
 
 HOSTILE = 65534
 HONEST = 65533

@@ -9,9 +9,9 @@ import pytest
 from agent_site import Site
 
 from collectors.agent.job_metrics import ENDED_SECONDS, JOBS_MAX, JobMetrics
-from drills.harness.fake_witness import AgentClient
 from outrider.protocol import progress_page
 from outrider.signals import Signal
+from testbed.fake_witness import AgentClient
 
 
 class Bench:

@@ -12,8 +12,8 @@ import pytest
 from agent_site import Site
 
 from collectors.agent.job_owners import JOBS_MAX, RESTART_SECONDS, JobOwners
-from drills.harness.fake_witness import AgentClient
 from outrider.system.clock import ManualClock
+from testbed.fake_witness import AgentClient
 
 OWNER = 65533
 OTHER = 65534

@@ -9,8 +9,8 @@ from collections.abc import Callable
 import pytest
 from agent_site import Site
 
-from drills.harness.fake_witness import AgentClient
 from outrider.sdk.watch.stack_reporter import format_stack
+from testbed.fake_witness import AgentClient
 
 RANK = """
 import ctypes, os, sys, threading, time

@@ -6,8 +6,8 @@ from typing import Any
 import pytest
 from agent_site import Site
 
-from drills.harness.fake_witness import AgentClient
 from outrider.protocol.wire import ReplayPlan
+from testbed.fake_witness import AgentClient
 
 
 @pytest.mark.real

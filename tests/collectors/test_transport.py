@@ -8,10 +8,10 @@ import pytest
 
 from collectors.agent.spool import Spool
 from collectors.agent.transport import WitnessLink
-from drills.harness.fake_witness import FakeWitness
 from outrider.config.witness import Member
 from outrider.protocol.wire import Order
 from outrider.signals import Signal, decode_batch
+from testbed.fake_witness import FakeWitness
 
 pytestmark = pytest.mark.real
 

@@ -20,11 +20,11 @@ from collectors.agent.ranks import RankManager
 from collectors.agent.slots import RankIdentity, SlotTable
 from collectors.agent.state import set_aside_foreign
 from collectors.processes import Process, RankProcess, of_first_user, select_ranks
-from drills.harness.fake_witness import AgentClient
 from outrider.config import agent as agent_config
 from outrider.protocol.wire import Order
 from outrider.signals import Signal
 from outrider.system.clock import ManualClock
+from testbed.fake_witness import AgentClient
 
 OTHER = 65534
 as_root = pytest.mark.skipif(os.geteuid() != 0, reason="only root can give files to another user")

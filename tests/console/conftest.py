@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 from support.browser import open_chromium
 
-from drills.harness.console_site import ConsoleSite, fleet_of
+from testbed.console_site import ConsoleSite, fleet_of
 
 
 @pytest.fixture(scope="module")

@@ -11,7 +11,9 @@ from typing import Any
 import msgspec
 import pytest
 
-from drills.harness.console_site import (
+from outrider.fleet import Fleet
+from outrider.signals import Signal
+from testbed.console_site import (
     AGENT,
     OPERATOR,
     VIEWER,
@@ -19,8 +21,6 @@ from drills.harness.console_site import (
     fleet_of,
     make_incident,
 )
-from outrider.fleet import Fleet
-from outrider.signals import Signal
 
 pytestmark = pytest.mark.real
 pytest.importorskip("selenium", reason="selenium is not installed")

@@ -12,9 +12,9 @@ from urllib.parse import quote
 import pytest
 
 from dashboards.console.feed import QUEUE_MAX, Feed
-from drills.harness.console_site import OPERATOR, VIEWER, ConsoleSite, make_incident
 from outrider.fleet_change import FleetChange
 from outrider.signals import Signal
+from testbed.console_site import OPERATOR, VIEWER, ConsoleSite, make_incident
 
 
 def get(

@@ -4,7 +4,7 @@ import sys
 
 import pytest
 
-from drills.large_job.storms import STORMS, StormSite
+from testbed.large_job.storms import STORMS, StormSite
 
 
 def cost(name, nodes):

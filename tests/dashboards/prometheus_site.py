@@ -37,7 +37,6 @@ from detectors.witness.metrics import (
 from detectors.witness.node_states import NodeStates
 from detectors.witness.recent_state import RecentState
 from drills.harness.ports import free_port
-from drills.prometheus_history.site import HOUR, Site
 from outrider.config.alerts import AlertsConfig
 from outrider.config.policy import Policy
 from outrider.fleet import Fleet, Node
@@ -52,6 +51,7 @@ from outrider.incidents import (
 from outrider.metrics import AGENT_METRICS
 from outrider.signals import Signal, Subject
 from outrider.system.clock import SystemClock
+from testbed.prometheus_history.site import HOUR, Site
 
 NODES = ("n1", "n2")
 #: Values of labels that dashboards select by; other labels have one value.

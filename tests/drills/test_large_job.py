@@ -2,8 +2,8 @@
 
 import pytest
 
-from drills.large_job.scenario import LargeJob
-from drills.large_job.site import LargeSite
+from testbed.large_job.scenario import LargeJob
+from testbed.large_job.site import LargeSite
 
 pytestmark = pytest.mark.real
 

@@ -8,8 +8,8 @@ import pytest
 from detectors.ledger.protocol import StoredIncident
 from drills.drill.report import CommittedSnapshot, DrillResult, Observations, measure
 from drills.drill.single_faults import EXPECTATIONS
-from drills.harness.stored_incidents import encoded
 from drills.harness.training.records import RankAttempt, RunRecords, StepRecord
+from testbed.stored_incidents import encoded
 
 STEPS = 60
 

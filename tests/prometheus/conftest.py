@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from drills.prometheus_history.site import DECOYS, FAULTS, HOUR, Site, prometheus
+from testbed.prometheus_history.site import DECOYS, FAULTS, HOUR, Site, prometheus
 
 #: 2026-03-04 00:00 UTC.
 END = 1_772_582_400

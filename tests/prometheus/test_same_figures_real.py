@@ -16,10 +16,10 @@ from aiohttp.test_utils import TestServer
 from dashboards.grafana.shipped import dashboards
 from detectors.witness.service import Witness
 from drills.harness.settings import free_members, make_secrets, watch_settings
-from drills.prometheus_history.site import prometheus
 from outrider.config.security import SecuritySection
 from outrider.config.site import read_config
 from outrider.signals import Signal
+from testbed.prometheus_history.site import prometheus
 
 pytestmark = [
     pytest.mark.real,

@@ -18,9 +18,9 @@ import numpy as np
 import pytest
 from tls_files import authority, signed
 
-from drills.prometheus_history.site import HOUR, Site, prometheus
-from drills.prometheus_history.tsdb_block import Block
 from outrider.cli.shell import main
+from testbed.prometheus_history.site import HOUR, Site, prometheus
+from testbed.prometheus_history.tsdb_block import Block
 
 pytestmark = pytest.mark.real
 #: Status and body in place of Prometheus's answer; None: pass the request on.

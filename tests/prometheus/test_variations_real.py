@@ -10,8 +10,8 @@ from pathlib import Path
 
 import pytest
 
-from drills.prometheus_history.stores import STORES
-from drills.prometheus_history.variations import Variation
+from testbed.prometheus_history.stores import STORES
+from testbed.prometheus_history.variations import Variation
 
 pytestmark = pytest.mark.real
 

@@ -20,9 +20,6 @@ from detectors.replay.runner import Replay
 from detectors.witness.prometheus_watch import PrometheusWatch
 from detectors.witness.service import Witness
 from drills.harness.settings import free_members, make_secrets, watch_settings
-from drills.prometheus_history.site import GAUGES, HOUR, Site, prometheus
-from drills.prometheus_history.stores import prometheus_with
-from drills.prometheus_history.tsdb_block import Block
 from outrider.config.policy import Policy
 from outrider.config.prometheus import PrometheusSection
 from outrider.config.site import read_config
@@ -30,6 +27,9 @@ from outrider.fleet import Fleet, Node
 from outrider.incidents import Action, IncidentChange
 from outrider.signals import Signal
 from outrider.system.clock import ManualClock
+from testbed.prometheus_history.site import GAUGES, HOUR, Site, prometheus
+from testbed.prometheus_history.stores import prometheus_with
+from testbed.prometheus_history.tsdb_block import Block
 
 pytestmark = pytest.mark.real
 

@@ -5,7 +5,7 @@ import pytest
 
 from detectors.core.collective_waits import head_of_chain
 from drills.simulate.hangs import KINDS, HangKind, HangModel, Layout
-from drills.simulate.scenarios import SCENARIOS, Scenario, run_scenario
+from testbed.simulator_scenarios import SCENARIOS, Scenario, run_scenario
 
 LAYOUT = Layout(tensor=2, pipeline=4, data=4)
 MODEL = HangModel(LAYOUT)

@@ -5,7 +5,7 @@ from typing import Any
 
 import pytest
 
-from drills.harness.console_site import CHROMIUM_FLAGS
+from testbed.console_site import CHROMIUM_FLAGS
 
 
 def open_chromium() -> Any:

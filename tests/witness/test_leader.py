@@ -12,7 +12,6 @@ from detectors.core.council import Council
 from detectors.core.recovery import FENCE_LEAD_MAX
 from detectors.ledger.protocol import ConflictError, Control
 from detectors.witness.leader import CLOSED_KEPT, FENCE_EPOCH, MARKS_SECONDS, state_to_store
-from drills.harness.stored_incidents import encoded, read_incident, read_incidents
 from outrider.config.policy import Policy
 from outrider.incidents import (
     Action,
@@ -27,6 +26,7 @@ from outrider.incidents import (
     VoteDetails,
 )
 from outrider.signals import Signal, Subject
+from testbed.stored_incidents import encoded, read_incident, read_incidents
 
 SNAPSHOT = action("snapshot", "s", job="j1", attempt=1, ranks=[0])
 QUARANTINE = action("quarantine", "q", node="n2")

@@ -25,10 +25,10 @@ from detectors.ledger.protocol import (
     VerdictWrite,
 )
 from detectors.ledger.sqlite import SqliteLedger
-from drills.harness.stored_incidents import encoded, incident_write, read_incident, read_incidents
 from outrider.config.ledger import LedgerSection
 from outrider.incidents import ResultDetail, Vote
 from outrider.protocol.wire import Order
+from testbed.stored_incidents import encoded, incident_write, read_incident, read_incidents
 
 
 def a_vote(witness: str = "w1", key: str = "node.lost|n1|b/1", expires: float = 10.0) -> Vote:

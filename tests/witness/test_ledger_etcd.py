@@ -26,12 +26,12 @@ from detectors.ledger.protocol import (
     LedgerReplacedError,
     OrderTo,
 )
-from drills.harness.stored_incidents import encoded, incident_write, read_incident, read_incidents
 from outrider.config.ledger import LedgerSection
 from outrider.config.security import write_secret
 from outrider.formats import LaterFormatError
 from outrider.incidents import VoteDetails
 from outrider.protocol.wire import Order
+from testbed.stored_incidents import encoded, incident_write, read_incident, read_incidents
 
 pytestmark = pytest.mark.real
 

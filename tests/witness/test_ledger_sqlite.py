@@ -20,9 +20,9 @@ from detectors.ledger.protocol import (
     OrderTo,
 )
 from detectors.ledger.sqlite import SqliteLedger
-from drills.harness.stored_incidents import encoded, incident_write, read_incidents
 from outrider.config.ledger import LedgerSection
 from outrider.protocol.wire import Order
+from testbed.stored_incidents import encoded, incident_write, read_incidents
 
 
 async def opened(path: Path) -> SqliteLedger:

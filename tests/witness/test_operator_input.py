@@ -4,7 +4,7 @@ import pytest
 from witness_doubles import Office
 
 from detectors.ledger.protocol import Control
-from drills.harness.stored_incidents import encoded
+from testbed.stored_incidents import encoded
 
 ORDERS = pytest.mark.parametrize(
     ("kind", "key", "begins", "ends"),

@@ -22,10 +22,10 @@ from detectors.witness.api.client import RefusedError
 from detectors.witness.api.operators import check_approval
 from detectors.witness.api.server import Access, Pages, Refusal, Role
 from detectors.witness.metrics import Histograms, Metrics
-from drills.harness.stored_incidents import encoded, incident_write
 from outrider.config.policy import Policy, ScopeRule
 from outrider.config.site import Config
 from outrider.incidents import OperatorEvent
+from testbed.stored_incidents import encoded, incident_write
 
 OPERATOR = {"Authorization": f"Bearer {'o' * 32}"}
 WAITS = "mode advise: needs an operator's approval"

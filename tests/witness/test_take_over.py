@@ -9,11 +9,11 @@ from witness_doubles import FLEET, FakeCouncil, Office, action, change, vote
 from detectors.core.council import Council
 from detectors.ledger.protocol import Control
 from detectors.witness.leader import stored_commands
-from drills.harness.stored_incidents import encoded, read_incident, read_incidents
 from outrider.config.policy import Policy
 from outrider.formats import LaterFormatError
 from outrider.incidents import ActionResult, OperatorEvent, ResultDetail, Verdict, Vote, VoteDetails
 from outrider.signals import Signal
+from testbed.stored_incidents import encoded, read_incident, read_incidents
 
 SNAPSHOT = action("snapshot", "s", job="j1", attempt=1, ranks=[0])
 RESTART = action(

@@ -21,12 +21,12 @@ from detectors.ledger.protocol import AuditRecord, Commit
 from detectors.witness.api.teams import JobScope
 from detectors.witness.service import Witness
 from drills.harness.settings import free_members, make_secrets, watch_settings
-from drills.harness.stored_incidents import incident_write
 from outrider.config.console import ConsoleSection
 from outrider.config.security import SecuritySection, Team, write_secret
 from outrider.config.site import read_config
 from outrider.protocol import credentials
 from outrider.signals import Signal
+from testbed.stored_incidents import incident_write
 
 REQUESTS = int(os.environ.get("OUTRIDER_HOSTILE_REQUESTS", "3000"))
 SETTINGS = """

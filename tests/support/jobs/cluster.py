@@ -18,7 +18,6 @@ from typing import NamedTuple
 
 from support.jobs.rank import run_rank
 
-from drills.harness.fake_witness import FakeWitness
 from drills.harness.ports import free_port
 from drills.harness.processes import Processes
 from drills.harness.settings import node_settings
@@ -26,6 +25,7 @@ from outrider.config.security import SecuritySection, write_secret
 from outrider.protocol.area import CopyArea
 from outrider.snapshots import raise_fence, replicas
 from outrider.snapshots.restore import usable_sets
+from testbed.fake_witness import FakeWitness
 
 WORLD = 4
 SECONDS = 180.0

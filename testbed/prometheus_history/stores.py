@@ -11,8 +11,8 @@ from pathlib import Path
 import numpy as np
 
 from drills.harness.ports import free_port
-from drills.prometheus_history.site import prometheus
-from drills.prometheus_history.tsdb_block import Block, Samples
+from testbed.prometheus_history.site import prometheus
+from testbed.prometheus_history.tsdb_block import Block, Samples
 
 Rows = Iterable[tuple[dict[str, str], Samples]]
 

@@ -10,7 +10,7 @@ from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from drills.harness.deliveries import Leader, Receiver, row
+from testbed.deliveries import Leader, Receiver, row
 
 #: Forks a deliverer for each line read, so that modules are imported only once.
 FORK_SERVER = """

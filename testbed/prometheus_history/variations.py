@@ -17,10 +17,10 @@ from detectors.inspect.context import make_context
 from detectors.inspect.history.from_store import StoreHistory
 from detectors.inspect.history.records import History
 from detectors.prometheus.client import Store, StoreError
-from drills.prometheus_history.site import DECOYS, FAULTS, GONE, HOUR, Machine, Planted, Site
-from drills.prometheus_history.tsdb_block import Samples
 from outrider.config.prometheus import PrometheusSection
 from outrider.errors import InputError
+from testbed.prometheus_history.site import DECOYS, FAULTS, GONE, HOUR, Machine, Planted, Site
+from testbed.prometheus_history.tsdb_block import Samples
 
 #: Samples lie on a grid of this step, and each series has every `PHASES`-th point of it.
 GRID_SECONDS: Final = 30

@@ -32,7 +32,6 @@ from detectors.witness.api.server import Access, Pages, Role, serve
 from detectors.witness.metrics import Histograms, Metrics
 from detectors.witness.recent_state import RecentState
 from drills.harness.ports import free_port
-from drills.harness.stored_incidents import incident_write
 from outrider.config.console import ConsoleSection
 from outrider.config.ledger import LedgerSection
 from outrider.config.policy import Policy
@@ -42,6 +41,7 @@ from outrider.config.witness import Member, WitnessSection
 from outrider.fleet import Fleet, Job, Node
 from outrider.signals import Signal
 from outrider.system.clock import SystemClock
+from testbed.stored_incidents import incident_write
 
 VIEWER, OPERATOR, AGENT = "5e" * 16, "0f" * 16, "a9" * 16
 #: The longest possible lease; each write renews it.

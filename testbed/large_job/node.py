@@ -25,13 +25,6 @@ from collectors.agent.ranks import MembershipReporter, ProgressReporter, RankMan
 from collectors.agent.slots import RankIdentity, SlotTable
 from collectors.agent.spool import Spool
 from collectors.agent.transport import node_headers
-from drills.large_job.connections import (
-    Connection,
-    CoordinatorConnection,
-    OrderConnection,
-    SignalConnection,
-)
-from drills.large_job.healthy import GPUS, READINGS, REPETITIONS, Collect, HealthyNode
 from outrider.config.agent import AgentSection
 from outrider.config.policy import Policy
 from outrider.config.witness import Member
@@ -40,6 +33,13 @@ from outrider.launcher.agent_link import description_line, exit_line
 from outrider.protocol.cells import SideCell, TrainerCell
 from outrider.protocol.wire import Order
 from outrider.signals import Signal, SignalData, encode_batch
+from testbed.large_job.connections import (
+    Connection,
+    CoordinatorConnection,
+    OrderConnection,
+    SignalConnection,
+)
+from testbed.large_job.healthy import GPUS, READINGS, REPETITIONS, Collect, HealthyNode
 
 JOB: Final = "llm"
 #: From the order to the commit of a snapshot, and from a rank's start to its `hello`, seconds.

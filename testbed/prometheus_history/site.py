@@ -15,8 +15,8 @@ from pathlib import Path
 
 import numpy as np
 
-from drills.prometheus_history.tsdb_block import Block, Samples
 from outrider.protocol.wire import JsonObject
+from testbed.prometheus_history.tsdb_block import Block, Samples
 
 HOUR = 3600
 GONE = float("nan")

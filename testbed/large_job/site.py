@@ -46,13 +46,13 @@ from drills.harness.settings import (
 from drills.harness.site_client import SiteClient
 from drills.harness.site_processes import SiteProcesses
 from drills.harness.site_secrets import remove_secrets
-from drills.large_job.healthy import GPUS, READINGS, REPETITIONS, leaves
-from drills.large_job.node import JOB, LargeJobNode, Surroundings
-from drills.large_job.receiver import receiver
 from outrider.config.ledger import LedgerSection
 from outrider.config.security import SecuritySection, replace_secret
 from outrider.protocol.credentials import AgentCredential
 from outrider.system.linux import die_with_parent
+from testbed.large_job.healthy import GPUS, READINGS, REPETITIONS, leaves
+from testbed.large_job.node import JOB, LargeJobNode, Surroundings
+from testbed.large_job.receiver import receiver
 
 _Item = TypeVar("_Item")
 

@@ -13,11 +13,11 @@ from msgspec.structs import replace
 
 from detectors.core.council import Council
 from detectors.core.engine import Engine
-from drills.large_job.healthy import GPUS, NICS, HealthyNode, leaves
 from outrider.config.policy import Policy
 from outrider.fleet import Fleet, Job, Node
 from outrider.incidents import Action, Decision, Verdict, Vote, WitnessView
 from outrider.signals import Signal, SignalData
+from testbed.large_job.healthy import GPUS, NICS, HealthyNode, leaves
 
 #: Gets a node, its number and the time, and yields what the node reports.
 Report = Callable[[HealthyNode, int, float], Iterable[Signal]]

@@ -8,8 +8,8 @@ from typing import Final
 
 from detectors.ledger.incident_record import read_records
 from drills.harness.processes import until
-from drills.large_job.node import JOB, LargeJobNode
-from drills.large_job.site import SPARES, LargeSite, Usage, spread
+from testbed.large_job.node import JOB, LargeJobNode
+from testbed.large_job.site import SPARES, LargeSite, Usage, spread
 
 #: Longest wait for any one thing, seconds.
 PATIENCE_SECONDS: Final = 120.0
