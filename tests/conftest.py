@@ -44,6 +44,7 @@ SITES = {
     "test_fault_to_repair_real.py",
     "test_grafana_demo.py",
     "test_grafana_live.py",
+    "test_install_guide.py",
     "test_job_under_the_agent.py",
     "test_large_job.py",
     "test_nan_loss.py",
