@@ -130,6 +130,17 @@ class SlurmScheduler:
             return ScheduledJob(state="gone")
         return _scheduled(job)
 
+    async def unpin(self, launch: str) -> None:
+        number = job_id_of(launch)
+        if not number.isdecimal():
+            return
+        job = await self._api.job(int(number))
+        is_ordered = any(job.job_id == ordered for ordered, _ in self._under_way)
+        # Until its begin time it waits anyway, and its former nodes may still have its copies.
+        is_blocked = "PENDING" in job.states and not job.held and job.reason != "BeginTime"
+        if is_blocked and job.required and _is_released(job) and not is_ordered:
+            await self._api.update(f"JobId={job.reference}", "ReqNodeList=")
+
     async def quarantine(self, order: Data) -> Done:
         return await self.drain(order)
 

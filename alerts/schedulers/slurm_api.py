@@ -76,6 +76,7 @@ _KEYS: Final = {
     "SuspendTime": "suspend_time",
     "SecsPreSuspend": "pre_sus_time",
     "ExcNodeList": "excluded_nodes",
+    "ReqNodeList": "required_nodes",
     "NTasksPerN:B:S:C": "tasks_per_node",
 }
 
@@ -100,7 +101,7 @@ class SlurmJob:
         requeue: False if it was submitted with `--no-requeue`.
         array_task: `ARRAY_INDEX` of a task of a job array; empty for other jobs.
         user: number of the user who submitted it; None: Slurm does not say.
-        excluded: nodes on which it must not run.
+        excluded: nodes on which it must not run; `required`: those that it must get.
         reason: why it waits in the queue.
         suspend_wall: when it was last suspended or resumed, seconds since 1970; 0: never.
         seconds_before_suspend: how long it had run until then.
@@ -123,6 +124,7 @@ class SlurmJob:
     reason: str = ""
     suspend_wall: float = 0.0
     seconds_before_suspend: int = 0
+    required: tuple[str, ...] = ()
 
     @property
     def reference(self) -> str:
@@ -395,6 +397,7 @@ def parse_job(record: JsonObject) -> SlurmJob:
         array_task=f"{array}_{task}" if array and str(task).isdecimal() else "",
         user=int(user) if user.isdecimal() else None,
         excluded=_node_list(record.get("excluded_nodes")),
+        required=_node_list(record.get("required_nodes")),
         reason=str(record.get("state_reason") or record.get("reason") or ""),
         suspend_wall=_wall_time(record.get("suspend_time")),
         seconds_before_suspend=_number(record.get("pre_sus_time")),

@@ -11,7 +11,7 @@ from typing import Final
 import msgspec
 import structlog
 
-from alerts.schedulers.base import JobReader, NodeState, Scheduler, SchedulerError
+from alerts.schedulers.base import JobReader, NodeState, PinningScheduler, Scheduler, SchedulerError
 from detectors.core.scheduler_view import ScheduledJob, SchedulerView
 from detectors.ledger.protocol import SCHEDULER_VIEW, Control, Ledger, LedgerError
 from detectors.ledger.views import CouncilView, read_leader_state
@@ -108,6 +108,8 @@ class SchedulerWatch:
         for name, condition in sorted(asked, key=lambda item: -item[1].since)[:JOBS_MAX]:
             try:
                 job = await scheduler.job(name, condition.launch)
+                if job and job.state == "pending" and isinstance(scheduler, PinningScheduler):
+                    await scheduler.unpin(condition.launch)
             except (SchedulerError, InputError) as error:
                 log.warning("scheduler_unreadable", target=scheduler.name, error=str(error))
                 return self._written[0].jobs

@@ -450,6 +450,32 @@ async def test_reserved_nodes_are_no_replacements(
         await until(lambda: slurm.are_idle(4), 90)
 
 
+async def test_a_job_that_is_queued_again_is_not_tied_to_the_nodes_of_its_last_restart(
+    slurm: SlurmCluster, scheduler: SlurmScheduler
+) -> None:
+    def shows(*texts: str) -> bool:
+        shown = slurm.scontrol("show", "job", str(job))
+        return all(text in shown for text in texts)
+
+    job = slurm.sbatch("-wgpu2", "--requeue", "--output=/dev/null", "--wrap=sleep 600")
+    try:
+        await until(lambda: shows("JobState=RUNNING"), 90)
+        await scheduler.restart(order(5, job=str(job), attempt=1, launch=str(job)))
+        await until(lambda: shows("JobState=RUNNING", "Restarts=1", "ReqNodeList=gpu2"), 90)
+        slurm.scontrol("update", "NodeName=gpu2", "State=DRAIN", "Reason=maintenance")
+        slurm.scontrol("requeue", str(job))
+        await until(lambda: shows("JobState=PENDING"), 90)
+        slurm.scontrol("update", f"JobId={job}", "StartTime=now")
+        await until(lambda: shows("JobState=PENDING") and not shows("Reason=BeginTime"), 90)
+        await scheduler.unpin(str(job))
+        await until(lambda: shows("JobState=RUNNING", "Restarts=2", "ReqNodeList=(null)"), 90)
+    finally:
+        _cancel(slurm, job)
+        if "DRAIN" in slurm.state("gpu2"):
+            slurm.scontrol("update", "NodeName=gpu2", "State=RESUME")
+        await until(lambda: slurm.are_idle(4), 90)
+
+
 async def test_a_failed_query_does_not_mean_that_the_job_has_ended(
     slurm: SlurmCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

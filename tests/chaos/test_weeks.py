@@ -41,6 +41,7 @@ FOUND = {
     822: "a job that was given up did not wait for a node after an operator's restart",
     890: "a failure on a suspect that the ranks had returned to was blamed on the program",
     1366: "a new node was blamed for a rank that was killed on another right after the start",
+    1724: "a pre-empted job waited for the nodes that an earlier restart had chosen",
     2135: "an attempt that hung before its first step was noticed only after half an hour",
 }
 

@@ -301,6 +301,7 @@ class SlurmModel:
             tasks=len(job.tasks) or JOB_NODES,
             held=job.is_held,
             excluded=job.excluded,
+            required=job.required,
             reason=self._why_pending(job) if job.state == "PENDING" else "",
             suspend_wall=job.suspend_wall,
         )
