@@ -36,12 +36,13 @@ class _Component(msgspec.Struct, frozen=True, rename="pascal"):
     id: str | None = None
     member_id: str | None = None
     name: str | None = None
-    status: _Status | None = None
+    #: A text is against the schema. It makes this part's health unknown, and not that of all parts.
+    status: _Status | str | None = None
     line_input_status: str | None = None
 
     def problem(self) -> str | None:
         """Return what is wrong; empty: nothing; None: it is not known, or the bay is empty."""
-        status = self.status or _Status()
+        status = self.status if isinstance(self.status, _Status) else _Status()
         if status.state == "Absent":
             return None
         if self.line_input_status in ("LossOfInput", "OutOfRange"):

@@ -126,6 +126,7 @@ async def test_failed_parts_and_lost_redundancy_are_reported_until_they_are_well
     statuses = {
         "Fan0": {"State": "Absent", "Health": "Critical"},
         "Fan1": {"State": "Enabled", "Health": "Critical"},
+        "PSU0": "OK",
         "PSU1": {"State": "Enabled", "Health": None},
         "PSUs": {"State": "Enabled", "Health": "Warning"},
     }
