@@ -104,7 +104,8 @@ def _test(
     work: Work, meeting: tuple[str, int] | None, settings: CheckSettings, timeout_seconds: float
 ) -> Callable[[], Outcome]:
     if isinstance(work, Describe):
-        return partial(workloads.describe, settings.on_cpu, settings.criteria.gpus or 1)
+        criteria = settings.criteria
+        return partial(workloads.describe, settings.on_cpu, criteria.gpus or 1, criteria.nics)
     if isinstance(work, Multiply):
         return partial(workloads.multiply, work.gpu, settings.on_cpu)
     assert meeting is not None

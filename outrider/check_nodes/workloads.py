@@ -3,8 +3,9 @@
 import contextlib
 import os
 import re
+import socket
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from datetime import timedelta
 from pathlib import Path
 from typing import Any, Final, NamedTuple
@@ -76,8 +77,11 @@ class _Timer:
         return event
 
 
-def describe(on_cpu: bool, cpu_devices: int) -> Outcome:
-    """Return this node's inventory."""
+def describe(on_cpu: bool, cpu_devices: int, nics: Sequence[str]) -> Outcome:
+    """Return this node's inventory, or a failure if it lacks one of the network devices."""
+    interfaces = {name for _, name in socket.if_nameindex()}
+    if missing := [nic for nic in nics if nic not in interfaces and not _is_rdma_device(nic)]:
+        return Outcome(failure=f"has no network device {', '.join(missing)} (--rails)")
     facts = {"torch": str(torch.__version__), "RDMA ports": active_ports(_RDMA_DEVICES)}
     for path in _DRIVER_VERSIONS:
         with contextlib.suppress(OSError):
@@ -167,8 +171,12 @@ def _open(gpu: int, on_cpu: bool) -> tuple[Any, _Load]:
     return device, _GPU_LOAD if device.type == "cuda" else _SMALL_LOAD
 
 
+def _is_rdma_device(nic: str) -> bool:
+    return (_RDMA_DEVICES / nic.partition(":")[0]).exists()
+
+
 def _choose_nic(nic: str) -> None:
-    if (_RDMA_DEVICES / nic.partition(":")[0]).exists():
+    if _is_rdma_device(nic):
         os.environ["NCCL_IB_HCA"] = f"={nic}"  # without "=", mlx5_1 also matches mlx5_10
     else:
         os.environ.update(NCCL_SOCKET_IFNAME=f"={nic}", NCCL_NET="Socket", GLOO_SOCKET_IFNAME=nic)

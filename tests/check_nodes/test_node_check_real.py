@@ -58,6 +58,13 @@ def test_missing_gpus_get_one_line(monkeypatch):
 
 
 @pytest.mark.real
+def test_a_network_device_that_no_node_has_gets_one_line():
+    done = run("outrider.cli.shell", "check-nodes", "--node=n0", "--cpu", "--rails=lo,l0")
+    assert (done.returncode, done.stdout) == (2, "")
+    assert done.stderr.endswith("n0: has no network device l0 (--rails)\n")
+
+
+@pytest.mark.real
 def test_a_wrong_result_is_found_and_the_other_nodes_pass():
     done = on_nodes("--nodes=3", "--fault=n1=wrong-result", "--", "--gpus=2")
     result = json.loads(done.stdout)
