@@ -7,7 +7,7 @@ from typing import Any
 from outrider import reliability as law
 from outrider.config.plan import PlanSection
 from outrider.errors import InputError
-from outrider.plan.copies import CopyFigures, copy_figures
+from outrider.plan.copies import CopyFigures, copy_figures, copy_warnings
 
 #: Assumed where neither the time nor size and bandwidth are given; published large trainings report
 #: it.
@@ -190,6 +190,7 @@ def warnings(plan: FleetPlan) -> list[str]:
             "recovery and lost work take more than 30 % of the MTBF: failures during recovery are "
             "not in E[ETTR]; read ettr_exact"
         )
+    lines += copy_warnings(section)
     lines.append(
         "real failures are not Poisson: they come in bursts, share causes and stay with lemon "
         "nodes; "

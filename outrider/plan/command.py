@@ -1,6 +1,7 @@
 """The command `outrider plan`: the plan as a table, as JSON or as a picture."""
 
 import json
+import math
 from dataclasses import asdict
 from pathlib import Path
 from typing import Any
@@ -171,7 +172,8 @@ def size(count: float) -> str:
 def _title(plan: FleetPlan) -> str:
     if plan.section.gpus is None or plan.nodes is None:
         return f"A job that fails every {duration(plan.mttf)}"
-    return f"{plan.section.gpus:,.0f} GPUs in {plan.nodes:,.0f} nodes"
+    nodes = "1 node" if plan.nodes <= 1 else f"{math.ceil(plan.nodes):,} nodes"
+    return f"{plan.section.gpus:,.0f} GPUs in {nodes}"
 
 
 def _failure_rows(plan: FleetPlan, result: FleetFigures) -> list[tuple[str, str]]:

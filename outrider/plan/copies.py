@@ -6,6 +6,8 @@ from typing import Final
 from outrider.config.agent import AgentSection
 from outrider.config.plan import PlanSection
 from outrider.snapshots.copy_intervals import (
+    INTERVAL_MAX,
+    OVERHEAD_SHARE,
     SIDE_THREAD_SHARE,
     copy_cost_seconds,
     copy_interval,
@@ -19,6 +21,10 @@ HOLDING_SPEED: Final = 2e9
 PYTHON_SECONDS: Final = 0.04
 #: Assumed share of a step that passes before its optimizer.
 FREE_SHARE: Final = 0.9
+#: A smaller number of parameters was probably meant as billions.
+PARAMETERS_MIN: Final = 1e4
+#: The host memory of a large GPU server, bytes.
+HOST_BYTES: Final = 2e12
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -65,3 +71,25 @@ def copy_figures(section: PlanSection) -> CopyFigures | None:
         killed_rank_steps=steps_lost(copied_every, copy_seconds),
         lost_node_steps=steps_lost(sent_every, arrival_seconds) if has_partner else None,
     )
+
+
+def copy_warnings(section: PlanSection) -> list[str]:
+    """Return why the figures of copies are missing, or cannot be reached."""
+    if section.parameters is None:
+        return []
+    lines = []
+    if section.parameters < PARAMETERS_MIN:
+        lines.append("--parameters is a count, not billions: 70 billion is 70e9")
+    if (copies := copy_figures(section)) is None:
+        return [*lines, "the cost of copies in memory needs --gpus and a --step-seconds above 0"]
+    if copies.overhead > OVERHEAD_SHARE or (copies.sent_every or 0) >= INTERVAL_MAX:
+        lines.append(
+            f"the steps are too short for this state: even one copy in {INTERVAL_MAX:,} steps, the "
+            "longest interval, may exceed the limits of overhead and traffic"
+        )
+    if copies.host_bytes_per_node > HOST_BYTES:
+        lines.append(
+            "the copies need more host memory than most nodes have: a rank whose copies do not fit "
+            "saves only while it lives"
+        )
+    return lines

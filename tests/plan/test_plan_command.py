@@ -182,3 +182,18 @@ def test_short_steps_are_copied_as_often_as_the_budget_allows(step_seconds, ever
 @pytest.mark.parametrize("given", ["--parameters 8e9", "--step-seconds 1", "--step-seconds 0"])
 def test_copies_need_a_size_and_a_step_time(given: str) -> None:
     assert run(f"--gpus 8 {given}")["copies"] is None
+
+
+@pytest.mark.parametrize(
+    ("given", "warning"),
+    [
+        ("--gpus 64 --parameters 70 --step-seconds 8", "not billions"),
+        ("--mtbf-hours 10 --parameters 70e9 --step-seconds 8", "needs --gpus"),
+        ("--gpus 64 --parameters 70e9 --step-seconds 0.001", "too short"),
+        ("--gpus 12 --parameters 70e9 --step-seconds 8", "more host memory"),
+    ],
+)
+def test_figures_of_copies_that_cannot_hold_get_a_warning(given: str, warning: str) -> None:
+    assert any(warning in line for line in run(given)["warnings"])
+    usual = run("--gpus 64 --parameters 70e9 --step-seconds 8")["warnings"]
+    assert not any(warning in line for line in usual)
