@@ -79,7 +79,7 @@ class StepRates:
 @click.option("--once", is_flag=True, help="Print one screen and exit.")
 @click.option("--json", "as_json", is_flag=True, help="Print the data as JSON and exit.")
 def top(config: Path | None, interval: float, once: bool, as_json: bool) -> int:
-    """Show witnesses, jobs with their pace, and open incidents, live. Press q to quit.
+    """Show witnesses, jobs with their step times, and open incidents, live. Press q to quit.
 
     Exits 1 if an incident with response `page` or above is open, or a node has a blind spot.
     """

@@ -19,7 +19,7 @@ class Node(
     node: str
     #: Rack or accelerator domain.
     rack: str | None = None
-    #: Number of GPUs. Fewer are reported as missing.
+    #: Expected number of GPUs. If the node has fewer, the rest are reported as missing.
     gpus: int = 0
     #: Leaf switch of each network device: `{ mlx5_0 = "leaf-1" }`.
     nics: dict[str, str] = {}
@@ -52,7 +52,7 @@ class Job(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     slots: tuple[tuple[str, int], ...] = ()
     #: Process groups by kind, each a list of ranks: `{ dp = [[0, 1], [2, 3]] }`.
     groups: dict[str, tuple[tuple[int, ...], ...]] = {}
-    #: Seconds without progress after which the job hangs, by phase: `{ train_s = 300 }`.
+    #: Seconds without progress after which the job counts as hung, by phase: `{ train_s = 300 }`.
     limits: dict[str, float] = {}
     #: Whether all ranks finish each step together. Then a step proves that all of them are alive.
     synchronous: bool = True

@@ -14,7 +14,7 @@ from outrider.own_packages import module_command
 
 @click.command(name="agent")
 @config_option
-@click.option("--node", help="Node of [fleet] that this is. Default: the host name.")
+@click.option("--node", help="Name of this node in [fleet]. Default: the host name.")
 @click.option("--once", is_flag=True, help="Read every collector once, print the result and exit.")
 @click.option("--json", "as_json", is_flag=True, help="With --once: one JSON object per collector.")
 def agent(config: Path | None, node: str | None, once: bool, as_json: bool) -> int:

@@ -70,7 +70,11 @@ Outcome = Literal["made", "changed", "as it was", "conflict"]
     metavar="FILE",
     help="File with the token of a Grafana service account (role Editor).",
 )
-@click.option("--overwrite", is_flag=True, help="With --push: replace what was changed in Grafana.")
+@click.option(
+    "--overwrite",
+    is_flag=True,
+    help="With --push: also overwrite dashboards and rules that were changed in Grafana.",
+)
 @click.option(
     "--alert-rules/--no-alert-rules",
     default=True,

@@ -33,10 +33,10 @@ ROWS_MAX: Final = 20
     default="7d",
     show_default=True,
     metavar="TIME",
-    help="From so long ago, or from a date such as 2026-03-01.",
+    help="Start of the period: a duration before now, or a date such as 2026-03-01.",
 )
-@click.option("--until", metavar="TIME", help="Up to this time, not up to now.")
-@click.option("--node", help="Show the evidence on this node that a vendor asks for.")
+@click.option("--until", metavar="TIME", help="End of the period. Default: now.")
+@click.option("--node", help="Show the evidence about this node that a hardware vendor needs.")
 @click.option("--json", "as_json", is_flag=True, help="Print JSON for programs.")
 @click.option(
     "--html",
@@ -51,7 +51,7 @@ def report(
     as_json: bool,
     html: Path | None,
 ) -> None:
-    """Report goodput, GPU-hours lost by cause, MTBF, repeat offenders and waiting repairs."""
+    """Report goodput, GPU-hours lost by cause, MTBF, repeat offenders and pending repairs."""
     begin, end = read_period(since, until)
     client = Client(read_config(config), PATIENCE_SECONDS)
     found = client.get(

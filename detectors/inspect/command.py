@@ -35,12 +35,12 @@ _SKIPPED_SHOWN: Final = 5
     "--context",
     "context_file",
     type=click.Path(path_type=Path),
-    help="JSON file with what is known about the site.",
+    help="JSON file with additional information about the site.",
 )
 @config_option
 @click.option("--all", "show_all", is_flag=True, help="Show findings with response `ignore` too.")
-@click.option("--json", "as_json", is_flag=True, help="One JSON object per finding and line.")
-@click.option("--verbose", is_flag=True, help="Say why findings were dropped or ranked lower.")
+@click.option("--json", "as_json", is_flag=True, help="Print each finding as one line of JSON.")
+@click.option("--verbose", is_flag=True, help="Explain why findings were dropped or ranked lower.")
 @click.option(
     "--share",
     is_flag=True,
@@ -60,13 +60,14 @@ def inspect(
 ) -> int:
     """Find incidents in logs, dumps, metrics pages, traces and Prometheus.
 
-    FILES are files, folders, tar or zip archives, or - for standard input; they may be packed with
-    gzip, bzip2, xz or zstd. Section [catalogue] of the configuration overrides codes and messages,
-    and [detection] sets the limits for GPUs, loss and step time. The exit status is 0 if everything
-    was read and is healthy, 1 if a finding needs attention, and 2 if a file was skipped or is not
-    understood. Lines that report something serious but cannot be read in full count as a finding.
+    FILES are files, folders, tar or zip archives, or - for standard input; they may be compressed
+    with gzip, bzip2, xz or zstd. Section [catalogue] of the configuration overrides codes and
+    messages, and [detection] sets the limits for GPUs, loss and step time. The exit status is 0 if
+    everything was read and is healthy, 1 if a finding needs attention, and 2 if a file was skipped
+    or is not understood. Lines that report something serious but cannot be read in full count as a
+    finding.
 
-    With --prometheus, or with saved answers of query_range as FILES, it lists the incidents of that
+    With --prometheus, or with saved query_range responses as FILES, it lists the incidents of that
     time by date, with what Outrider would have done. Section [prometheus] has further settings.
     """
     past = HistoryOptions(**of_history)

@@ -30,17 +30,21 @@ from outrider.shell_commands import outrider_command
 CONFLICT = 409
 
 json_option = click.option("--json", "as_json", is_flag=True, help="Print JSON for programs.")
-reason_option = click.option("--reason", default="", help="Why; it is kept in the audit.")
-since_option = click.option(
-    "--since", metavar="TIME", help="From so long ago, such as 12h, or from a date."
+reason_option = click.option(
+    "--reason", default="", help="Reason for this action, recorded in the audit log."
 )
-until_option = click.option("--until", metavar="TIME", help="Up to this time.")
+since_option = click.option(
+    "--since",
+    metavar="TIME",
+    help="Start of the period: a duration before now, such as 12h, or a date.",
+)
+until_option = click.option("--until", metavar="TIME", help="End of the period.")
 limit_option = click.option(
     "--limit",
     type=click.IntRange(1, 10_000),
     default=50,
     show_default=True,
-    help="Longest list.",
+    help="Maximum number of entries to show.",
 )
 
 
@@ -74,7 +78,7 @@ def witness(config: Path | None, name: str) -> None:
 def up(config: Path | None, demo: bool, mode: str, private: bool) -> int:
     """Run the configured witnesses, the ledger and all installed services on this machine.
 
-    Without a configuration it writes one first: one machine, three witnesses.
+    If there is no configuration, it first writes one with three witnesses on this machine.
     """
     from detectors.operators import up as services
 
@@ -93,21 +97,23 @@ def up(config: Path | None, demo: bool, mode: str, private: bool) -> int:
 
 @click.command()
 @config_option
-@click.option("--node", help="This node's name in [fleet]. Default: the host name, if it is there.")
-@click.option("--json", "as_json", is_flag=True, help="One JSON object a line.")
+@click.option(
+    "--node", help="This node's name in [fleet]. Default: the host name, if it is listed there."
+)
+@click.option("--json", "as_json", is_flag=True, help="Print one JSON object per line.")
 @click.option("--burn-in", is_flag=True, help="Also put load on the node and watch it for faults.")
 @click.option(
     "--load",
     default="dcgmi diag -r 2",
     show_default=True,
-    help="With --burn-in: the command that makes the load; it must exit with 0.",
+    help="With --burn-in: the command that generates the load; it must exit with 0.",
 )
 @click.option(
     "--seconds",
     type=click.FloatRange(0, 86_400),
     default=120,
     show_default=True,
-    help="With --burn-in: the load is repeated for at least so long.",
+    help="With --burn-in: repeat the load for at least this many seconds.",
 )
 def doctor(
     config: Path | None, node: str | None, as_json: bool, burn_in: bool, load: str, seconds: float
@@ -141,8 +147,10 @@ def doctor(
 @click.command()
 @click.argument("nodes", nargs=-1, required=True)
 @config_option
-@click.option("--out", type=click.Path(dir_okay=False), help="Write there, with mode 0600.")
-@click.option("--revoke", is_flag=True, help="Refuse all credentials that NODES have until now.")
+@click.option("--out", type=click.Path(dir_okay=False), help="Write to this file, with mode 0600.")
+@click.option(
+    "--revoke", is_flag=True, help="Revoke all credentials that have been issued to NODES so far."
+)
 @reason_option
 def enroll(
     nodes: tuple[str, ...], config: Path | None, out: str | None, revoke: bool, reason: str
@@ -180,11 +188,13 @@ _TIME = click.DateTime(
 
 @click.command()
 @config_option
-@click.option("--out", type=click.Path(dir_okay=False), help="Write there, not to standard output.")
 @click.option(
-    "--since", type=_TIME, metavar="TIME", help="From this time, such as 2026-03-01T02:30."
+    "--out", type=click.Path(dir_okay=False), help="Write to this file instead of standard output."
 )
-@click.option("--until", type=_TIME, metavar="TIME", help="Up to this time.")
+@click.option(
+    "--since", type=_TIME, metavar="TIME", help="Start of the period, such as 2026-03-01T02:30."
+)
+@click.option("--until", type=_TIME, metavar="TIME", help="End of the period.")
 def journal(
     config: Path | None,
     out: str | None,
@@ -193,8 +203,9 @@ def journal(
 ) -> None:
     """Merge the witnesses' journals on this machine into one trace for `outrider replay`.
 
-    Times are local unless they end with a zone, such as `Z`. The trace has whole files, so up to
-    five minutes more at each end. Of an expired time, `--since` gives what led to incidents.
+    Times are local unless they end with a zone, such as `Z`. The trace consists of whole journal
+    files, so it can cover up to five more minutes at each end. For a period whose journal has
+    expired, `--since` returns only the excerpts that were kept for incidents.
     """
     from detectors.witness.local_state.journal_files import merge
     from outrider.config.witness import WitnessSection
@@ -233,13 +244,15 @@ def journal(
     type=click.FloatRange(0, 3600),
     default=0,
     metavar="SECONDS",
-    help="After a start: wait so long for a leader, all witnesses and the deliverer.",
+    help="After starting the services: wait up to this many seconds for a leader, all witnesses "
+    "and the deliverer.",
 )
 def status(config: Path | None, as_json: bool, wait: float) -> int:
     """Show witnesses, jobs, open incidents and coverage. Exit 1 if something needs attention.
 
-    That is a confirmed incident whose response is page, drain or restart, or a node with a blind
-    spot. With --wait, which runs before the agents have started, blind spots are only shown.
+    Attention is needed for a confirmed incident whose response is page, drain or restart, and for a
+    node with a blind spot (a gap in its monitoring). With --wait, which runs before the agents have
+    started, blind spots are shown but do not affect the exit status.
     """
     from detectors.ledger.views import StatusView, read_view
 
@@ -279,9 +292,10 @@ def incidents(
     since: str | None = None,
     until: str | None = None,
 ) -> int:
-    """List incidents, newest first; with the beginning of an INCIDENT's id, its history.
+    """List incidents, newest first, or show the history of one INCIDENT.
 
-    With `--since` or `--until`, those that were open at some time in the period.
+    INCIDENT is an id or a prefix of an id. With `--since` or `--until`, lists the incidents that
+    were open at any time in that period.
     """
     begin, end = read_period(since, until)
     client = _client(config)
@@ -310,7 +324,7 @@ def incidents(
 @click.command()
 @config_option
 @json_option
-@click.option("--incident", help="Only entries of this incident (the beginning of its id).")
+@click.option("--incident", help="Only entries of this incident (its id, or a prefix of the id).")
 @limit_option
 @since_option
 @until_option
@@ -352,7 +366,7 @@ def _note_limit(count: int, limit: int, period: str | None) -> None:
 @config_option
 @reason_option
 def ack(incident: str, config: Path | None, reason: str) -> None:
-    """Acknowledge INCIDENT: it is being worked on."""
+    """Acknowledge INCIDENT, to show that someone is working on it."""
     _send(config, "ack", {"incident": incident}, reason, "acknowledged: incident {target}")
 
 
@@ -361,9 +375,9 @@ def ack(incident: str, config: Path | None, reason: str) -> None:
 @config_option
 @reason_option
 def approve(incident: str, config: Path | None, reason: str) -> int:
-    """Approve the actions of INCIDENT that wait for it.
+    """Approve the actions of INCIDENT that are waiting for approval.
 
-    Exit 1 if that has no effect: in mode observe, or after the time to approve.
+    Exits 1 if the approval has no effect: in mode observe, or after the approval has timed out.
     """
     from detectors.witness.api.client import RefusedError
 
@@ -407,9 +421,10 @@ def release(node: str, config: Path | None, reason: str) -> None:
 @config_option
 @reason_option
 def restart(job: str, config: Path | None, reason: str) -> None:
-    """Snapshot JOB and start it again, without nodes that are faulty. No limit refuses it.
+    """Take a snapshot of JOB and restart it without its faulty nodes.
 
-    Waits until the job's launchers or its scheduler have taken the order, and fails if they do not.
+    The limits on automatic actions do not apply. The command waits until the job's launchers or its
+    scheduler have accepted the request, and fails if they do not.
     """
     from detectors.operators.restart_request import request_restart
 
@@ -438,7 +453,7 @@ def move(job: str, node: str, config: Path | None, reason: str) -> None:
 @config_option
 @reason_option
 def save(job: str, config: Path | None, reason: str) -> None:
-    """Have JOB write a snapshot now, and wait until it is committed. The job keeps training."""
+    """Make JOB write a snapshot now, and wait until it is committed. The job keeps training."""
     from detectors.operators.restart_request import request_snapshot
 
     click.echo(request_snapshot(_client(config), job, user_name(), reason))
@@ -460,7 +475,7 @@ def save(job: str, config: Path | None, reason: str) -> None:
 def maintenance(
     name: str, config: Path | None, reason: str, is_job: bool, off: bool, minutes: float
 ) -> None:
-    """Start or end a maintenance window of a node or job: its faults are recorded only."""
+    """Start or end a maintenance window of a node or job, in which its faults are only recorded."""
     what = "job" if is_job else "node"
     body = {what: name, "on": not off, "seconds": minutes * 60}
     text = f"maintenance of {what} {name} " + ("is over" if off else f"for {minutes:g} minutes")
@@ -479,7 +494,11 @@ def pause(config: Path | None, reason: str) -> None:
 @click.command()
 @config_option
 @reason_option
-@click.option("--reset-brake", is_flag=True, help="Also release the mass-failure brake.")
+@click.option(
+    "--reset-brake",
+    is_flag=True,
+    help="Also reset the circuit breaker for mass failures (the brake).",
+)
 def resume(config: Path | None, reason: str, reset_brake: bool) -> None:
     """Allow actions again."""
     text = "resumed: what the mode allows is done again"

@@ -304,9 +304,9 @@ def _subject_text(subject: Subject) -> str:
 def replay(file: Path, as_json: bool, config: Path | None, quiet: bool) -> int:
     """Replay a recorded trace through the detector at full speed.
 
-    Sections [detection], [policy] and [catalogue] of the configuration apply. A replay changes
-    nothing outside, so without a configuration it shows what mode `act` would do. The exit status
-    is 1 if an incident with response `page` or above was confirmed.
+    Sections [detection], [policy] and [catalogue] of the configuration apply. A replay has no side
+    effects, so without a configuration it shows what mode `act` would do. The exit status is 1 if
+    an incident with response `page` or above was confirmed.
     """
     policy, codes = load_site(config)
     found = False
@@ -338,12 +338,11 @@ def replay(file: Path, as_json: bool, config: Path | None, quiet: bool) -> int:
 @click.option("--json", "as_json", is_flag=True, help="One JSON object per incident.")
 @config_option
 def explain_incident(file: Path, incident: str | None, as_json: bool, config: Path | None) -> int:
-    """Explain why an incident was decided as it was.
+    """Explain how the decision about an incident was reached.
 
     Shows votes, evidence for and against, actions, and what would have changed the decision. FILE
-    is a trace, or the journal of a witness (`outrider journal --out FILE`); INCIDENT is the
-    beginning of an incident's name. Sections [detection], [policy] and [catalogue] of the
-    configuration apply.
+    is a trace, or the journal of a witness (`outrider journal --out FILE`); INCIDENT is a prefix of
+    an incident's name. Sections [detection], [policy] and [catalogue] of the configuration apply.
     The trace is replayed once for each kind of evidence, so this takes several times as long as
     `replay`.
     """

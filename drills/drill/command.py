@@ -119,9 +119,10 @@ class DrillSettings:
     "--hang-limit",
     type=click.FloatRange(3, 600),
     metavar="SECONDS",
-    help=f"With --campaign: restart after so long without a step.  [default: {HANG_SECONDS:g}]",
+    help="With --campaign: restart the job after this many seconds without a step."
+    f"  [default: {HANG_SECONDS:g}]",
 )
-@click.option("--resume", is_flag=True, help="Go on with an interrupted campaign.")
+@click.option("--resume", is_flag=True, help="Continue an interrupted campaign.")
 @click.option(
     "--repeat",
     default=1,
@@ -134,7 +135,7 @@ class DrillSettings:
     default=7,
     show_default=True,
     type=int,
-    help="Seed of the job, the victims and the times.",
+    help="Random seed for the job, and for where and when faults are injected.",
 )
 @click.option(
     "--parallel",
@@ -148,14 +149,14 @@ class DrillSettings:
     default="cpu",
     show_default=True,
     type=click.Choice(DEVICES),
-    help="What the job trains on. simulated: an accelerator that runs behind the host. cuda: "
-    "two GPUs with NCCL.",
+    help="What the job trains on. simulated: a simulated accelerator that runs asynchronously, "
+    "like a GPU. cuda: two GPUs with NCCL.",
 )
 @click.option(
     "--assumptions",
     is_flag=True,
-    help="Check what the SDK assumes of a device, and train with two ranks. --device cuda does "
-    "this by itself.",
+    help="Check the SDK's assumptions about the device, and train with two ranks. --device cuda "
+    "does this automatically.",
 )
 @click.option(
     "--read",
@@ -164,7 +165,10 @@ class DrillSettings:
     "never.  [default: before on the CPU, else after]",
 )
 @click.option(
-    "--strict", is_flag=True, help="Fail above the expected times, not above three times as much."
+    "--strict",
+    is_flag=True,
+    help="Fail if an expected time is exceeded. Without this option, three times the expected "
+    "time is allowed.",
 )
 @click.option(
     "--network",
@@ -200,8 +204,8 @@ def drill(
 ) -> int:
     """Run a real training job, cause a real fault, and watch the recovery.
 
-    Prints how long each part took, and whether training continued exactly as without the fault.
-    With --campaign, one job goes through all of them.
+    Prints how long each phase of the recovery took, and whether training continued exactly as
+    without the fault. With --campaign, all faults are injected into a single job.
     """
     of_campaign = {
         "--picture": picture,

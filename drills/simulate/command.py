@@ -31,26 +31,27 @@ PICTURE_FORMATS = (".png", ".svg", ".pdf")
     "--mix",
     default="llama3_405b_2024",
     show_default=True,
-    help="A published mix (--list-mixes), CLASS=WEIGHT,.., or none.",
+    help="Mix of fault classes: a published mix (see --list-mixes), CLASS=WEIGHT,.., or none.",
 )
 @click.option(
     "--failures-per-1000-node-days",
     "rate",
     type=float,
-    help="Rate of faults [as published with the mix, else 3.79].",
+    help="Rate of faults. Default: the rate published with the mix, else 3.79.",
 )
 @click.option(
     "--jitter",
     default="J",
     show_default=True,
-    help="J, none, pause_scenario, pause_scenario_long, or a scenario's file.",
+    help="Jitter scenario to simulate: J, none, pause_scenario, pause_scenario_long, or the path "
+    "of a scenario file.",
 )
 @click.option(
     "--pause",
     type=click.Choice(["agent", "node", "host"]),
     default="agent",
     show_default=True,
-    help="What the pauses of a scenario stop.",
+    help="Which component is frozen during the pauses of the jitter scenario.",
 )
 @click.option(
     "--restart-seconds",
@@ -81,16 +82,18 @@ PICTURE_FORMATS = (".png", ".svg", ".pdf")
     type=float,
     default=5.0,
     show_default=True,
-    help="What a periodic snapshot costs the job.",
+    help="Seconds of training time that a periodic snapshot costs.",
 )
 @click.option(
-    "--interval-seconds", type=float, help="Between periodic snapshots [best for each detector]."
+    "--interval-seconds",
+    type=float,
+    help="Seconds between periodic snapshots. Default: the best interval for each detector.",
 )
 @click.option(
     "--replicated/--not-replicated",
     default=True,
     show_default=True,
-    help="A lost node's shard also exists elsewhere.",
+    help="Whether a lost node's shard has a replica on another node.",
 )
 @click.option("--rack-size", type=int, default=8, show_default=True, help="Nodes of each rack.")
 @click.option(
@@ -98,49 +101,55 @@ PICTURE_FORMATS = (".png", ".svg", ".pdf")
     type=float,
     default=0.01,
     show_default=True,
-    help="Share of nodes that fail more often.",
+    help="Fraction of nodes that fail more often than the others.",
 )
 @click.option(
     "--lemon-factor",
     type=float,
     default=10.0,
     show_default=True,
-    help="How many times as often these nodes fail.",
+    help="How many times as often the nodes of --lemon-share fail.",
 )
 @click.option(
     "--correlated-share",
     type=float,
     default=0.01,
     show_default=True,
-    help="Share of faults that affect a whole rack.",
+    help="Fraction of faults that affect a whole rack.",
 )
-@click.option("--episode", type=int, help="Play one episode again and print its decisions.")
+@click.option("--episode", type=int, help="Replay one episode and print its decisions.")
 @click.option("--list-mixes", is_flag=True, help="Print the names of the mixes and exit.")
 @click.option("--plot", type=click.Path(path_type=Path), help="Write a picture (.png, .svg, .pdf).")
-@click.option("--chaos", is_flag=True, help="Let Outrider's own parts fail, and check invariants.")
+@click.option(
+    "--chaos",
+    is_flag=True,
+    help="Inject failures into Outrider's own components, and check invariants.",
+)
 @click.option(
     "--weeks",
     is_flag=True,
-    help="With --chaos: weeks of faults and routine on models of Slurm and Kubernetes.",
+    help="With --chaos: simulate weeks of faults and routine operations on models of Slurm and "
+    "Kubernetes.",
 )
 @click.option(
     "--runs",
     type=click.IntRange(1),
     default=100,
     show_default=True,
-    help="With --chaos: runs, one for each seed from --seed on. 1 prints the timeline.",
+    help="With --chaos: number of runs, with consecutive seeds starting at --seed. A single run "
+    "prints its timeline.",
 )
 @click.option(
     "--real",
     type=click.Choice(["sqlite", "etcd"]),
-    help="With --chaos: real processes on this ledger, in real time.",
+    help="With --chaos: run real processes with this ledger backend, in real time.",
 )
 @click.option(
     "--parallel",
     type=click.IntRange(1, 64),
     default=4,
     show_default=True,
-    help="With --real: runs at a time.",
+    help="With --real: number of concurrent runs.",
 )
 @config_option
 @click.option("--json", "as_json", is_flag=True, help="Print one JSON object.")
@@ -160,13 +169,14 @@ def simulate(
 ) -> int:
     """Simulate a fleet with faults and jitter, watched by the real detector, in virtual time.
 
-    Shows for each fault class the seconds from the fault to the confirmed incident, and precision
-    and recall of class and place; false restarts and pages per 1000 node-days with their 95 %
-    bound; lost steps and ETTR; and the same for other detectors on the same events. The policy is
-    [detection] and [policy] of the configuration, or that of --policy.
+    For each fault class, shows the seconds from the fault to the confirmed incident, and the
+    precision and recall of the reported class and location. Also shows false restarts and pages per
+    1000 node-days with their 95 % confidence bound, lost steps and ETTR, and the same metrics for
+    other detectors on the same events. The policy comes from [detection] and [policy] in the
+    configuration, or from --policy.
 
     With --chaos, witnesses, deliverers and the ledger of a small fixed site are killed, stopped,
-    cut off and deleted during faults. Exit status 1: an invariant did not hold.
+    disconnected and deleted during faults. Exit status 1: an invariant did not hold.
     """
     _check_chaos_options(chaos)
     if chaos:

@@ -48,50 +48,63 @@ def _a_number(_context: click.Context, _parameter: click.Parameter, value: float
 
 @click.command("check-nodes", context_settings={"show_default": True})
 @click.option("--nodes", metavar="HOSTLIST", help="All nodes. Default: those of the Slurm step.")
-@click.option("--nnodes", type=click.IntRange(1), help="Their number, if the names are not known.")
+@click.option(
+    "--nnodes", type=click.IntRange(1), help="Number of nodes, if their names are not known."
+)
 @click.option("--node", help="Name of this node. Default: Slurm's, else the host name.")
 @click.option(
     "--rdzv-endpoint",
     metavar="HOST:PORT,..",
-    help="Nodes that may coordinate; the first that answers does. Default: from Slurm.",
+    help="Nodes that can coordinate the test. The first one that responds is used. Default: from "
+    "Slurm.",
 )
-@click.option("--gpus", type=click.IntRange(1, RAILS_MAX), help="GPUs to require and test a node.")
+@click.option(
+    "--gpus",
+    type=click.IntRange(1, RAILS_MAX),
+    help="Number of GPUs that each node must have, and that are tested.",
+)
 @click.option("--cpu", "on_cpu", is_flag=True, help="Test CPUs and gloo instead of GPUs.")
 @click.option(
     "--rails",
     metavar="NIC,..",
-    help="Network devices to test, in the order of their GPUs. Default: NCCL's for each GPU.",
+    help="Network devices to test, in the order of their GPUs. Default: the device that NCCL "
+    "chooses for each GPU.",
 )
 @click.option(
     "--min-gpu-speed",
     type=click.FloatRange(0, 1),
     default=Criteria.gpu_share_min,
     callback=_a_number,
-    help="Share of its peers' speed that a GPU must reach.",
+    help="Minimum speed of a GPU, as a fraction of the speed of its peers.",
 )
 @click.option(
     "--min-link-speed",
     type=click.FloatRange(0, 1),
     default=Criteria.link_share_min,
     callback=_a_number,
-    help="Share of its peers' bandwidth that a collective must reach.",
+    help="Minimum bandwidth of a collective, as a fraction of the bandwidth of its peers.",
 )
 @click.option(
-    "--timeout", type=_SECONDS, default=60, callback=_a_number, help="Seconds for one test."
+    "--timeout",
+    type=_SECONDS,
+    default=60,
+    callback=_a_number,
+    help="Time-out of one test, in seconds.",
 )
 @click.option(
     "--join-timeout",
     type=_SECONDS,
     default=120,
     callback=_a_number,
-    help="Seconds after which a node that has not started is absent.",
+    help="Seconds after which a node that has not started the test is reported as absent.",
 )
 @click.option(
     "--secret-file",
     envvar=SECRET_VARIABLE,
     default=AUTO,
     metavar="FILE|auto|none",
-    help="The secret that the nodes prove to each other; auto: from the snapshot or home folder.",
+    help="Shared secret with which the nodes authenticate each other. auto: use the secret in "
+    "the snapshot folder or the home folder.",
 )
 @config_option
 @click.option("--json", "wants_json", is_flag=True, help="Print the result as one JSON object.")
@@ -120,13 +133,15 @@ def check_nodes(
     for_site: bool,
     for_launcher: bool,
 ) -> int:
-    """Test the GPUs and links of idle nodes, and name the bad ones.
+    """Test the GPUs and links of idle nodes, and report the faulty nodes.
 
     Run it once on each node, for example under srun, with the job's torch and NCCL settings. It
-    needs no site; with the `[fleet]` of a configuration it can name a switch.
+    needs no running Outrider services. If the configuration has a `[fleet]` section, it can also
+    identify a faulty switch.
 
     The exit status is 0 if all nodes passed, 1 if not, and 2 if they could not be tested. With
-    --for-site it is 0 if this node passed, 1 if it failed, and 75 without a verdict on it.
+    --for-site it is 0 if this node passed, 1 if it failed, and 75 if there is no result for this
+    node.
     """
     environment = os.environ
     node = node or environment.get("SLURMD_NODENAME") or socket.gethostname()

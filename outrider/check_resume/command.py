@@ -40,7 +40,8 @@ _OWN_FILES: Final = (
     type=click.IntRange(3),
     default=30,
     show_default=True,
-    help="Steps of each run. An epoch's end and an evaluation are tested if they come that early.",
+    help="Number of steps in each run. The end of an epoch and an evaluation are tested only if "
+    "they occur within these steps.",
 )
 @click.option(
     "--timeout",
@@ -49,7 +50,7 @@ _OWN_FILES: Final = (
     default=600,
     show_default=True,
     metavar="SECONDS",
-    help="Give up if the command finishes no step for so long.",
+    help="Give up if the command finishes no step for this many seconds.",
 )
 @click.option("--json", "as_json", is_flag=True, help="Print the result as one JSON object.")
 @click.argument("command", nargs=-1, required=True, type=click.UNPROCESSED)
@@ -59,10 +60,10 @@ def check_resume(steps: int, timeout_seconds: float, as_json: bool, command: Seq
     COMMAND starts a script that uses Outrider's SDK on this machine, for example `python train.py`
     or `torchrun --nproc-per-node 2 train.py`. It is run twice for a few steps, and then killed and
     resumed within an epoch, around an epoch's end and in an evaluation. Losses, learning rates and
-    state are compared with the undisturbed run. The job's real snapshots are not touched.
+    state are compared with the uninterrupted run. The job's real snapshots are not touched.
 
-    The exit status is 0 if every resume is the same, 1 if one differs, and 2 if the command could
-    not be tested.
+    The exit status is 0 if every resumed run matches the uninterrupted run, 1 if one differs, and 2
+    if the command could not be tested.
     """
     if command[0].endswith(".py"):
         command = [sys.executable, *command]

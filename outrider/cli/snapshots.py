@@ -41,7 +41,9 @@ _root_option = click.option(
     help="Folder of all snapshots (default: $OUTRIDER_SNAPSHOTS).",
 )
 _job_option = click.option("--job", help="Only this job.")
-_json_option = click.option("--json", "as_json", is_flag=True, help="One JSON object a line.")
+_json_option = click.option(
+    "--json", "as_json", is_flag=True, help="Print one JSON object per line."
+)
 
 
 @click.group()
@@ -81,13 +83,13 @@ def verify(root: Path, job: str | None, as_json: bool) -> int:
     type=click.IntRange(KEEP_MIN),
     default=KEEP,
     show_default=True,
-    help="Sound snapshots to keep for each job.",
+    help="Number of valid snapshots to keep for each job.",
 )
 @_json_option
 def prune(root: Path, job: str | None, keep: int, as_json: bool) -> int:
-    """Verify all snapshots, then remove those older than the newest sound ones.
+    """Verify all snapshots, then remove those older than the newest valid ones.
 
-    Nothing is removed from a job that has not more sound ones than are kept.
+    Snapshots of a job are removed only if it has more valid snapshots than --keep.
     """
     removed: list[SnapshotStatus] = []
     for name in _jobs(root, job):
@@ -99,7 +101,11 @@ def prune(root: Path, job: str | None, keep: int, as_json: bool) -> int:
 @snapshots.command()
 @_root_option
 @click.option("--job", required=True, help="The job's name.")
-@click.option("--step", type=click.IntRange(0), help="Which snapshot [the newest sound one].")
+@click.option(
+    "--step",
+    type=click.IntRange(0),
+    help="Step of the snapshot to export. Default: the newest valid snapshot.",
+)
 @click.option(
     "--dcp",
     "folder",
@@ -146,13 +152,14 @@ def export(
     "--step",
     required=True,
     type=click.IntRange(0),
-    help="The job continues from its newest sound snapshot up to this step.",
+    help="The job continues from its newest valid snapshot at or before this step.",
 )
 def rollback(root: Path, job: str, step: int) -> int:
     """Make a job continue from an earlier snapshot at its next start.
 
-    Later snapshots move to the job's folder `retired`. The rollback happens once: faults after it
-    resume the new steps. A running job trains on until `outrider restart JOB` or any other restart.
+    Later snapshots move to the job's folder `retired`. The rollback happens only once: after a
+    later fault, the job resumes from the steps that it has trained since the rollback. A running
+    job keeps training until `outrider restart JOB` or any other restart.
     """
     snapshot = _newest_sound(root, job, lambda found: found <= step)
     if snapshot is None:

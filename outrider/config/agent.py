@@ -25,13 +25,13 @@ class AgentSection(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
     #: Folder of the agent's socket, on a memory file system. No other user may be able to change it
     #: or the folders above it. An agent that may not write to the default uses `/dev/shm/outrider`.
     run_dir: SitePath = RUN_DIR
-    #: Folder of the copies of ranks' states, which ranks reach by descriptor only. It must be on a
-    #: memory file system with room for two to six times the state of each local rank. The same
-    #: restrictions apply as to `run_dir`. Empty: `run_dir` if that is set, else
-    #: `/dev/shm/outrider`, because `/run` is small.
+    #: Folder for the in-memory copies of the ranks' training state. Ranks access it only through
+    #: file descriptors. It must be on a memory file system with room for two to six times the state
+    #: of each local rank. The same restrictions apply as to `run_dir`. Empty: `run_dir` if that is
+    #: set, else `/dev/shm/outrider`, because `/run` is small.
     copies_dir: SitePath = ""
-    #: Folder of what must survive a reboot: start number, unsent signals, completed orders. The
-    #: same restrictions apply as to `run_dir`. Empty: `RUN_DIR/NODE/state`.
+    #: Folder for data that must survive a reboot: the agent's start counter, unsent signals and
+    #: completed orders. The same restrictions apply as to `run_dir`. Empty: `RUN_DIR/NODE/state`.
     state_dir: SitePath = ""
     #: UDP port at the node's address that answers probes, and from which heartbeats are sent.
     #: 0 chooses a free port. Range: 0 to 65535.
@@ -44,28 +44,29 @@ class AgentSection(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
     #: job. Only for states that no other node holds (FSDP2, tensor parallelism). The copies are not
     #: encrypted. 0: copies stay on the rank's node, and are lost with it. Range: 0 to 65535.
     copies_port: int = 9472
-    #: Nodes to which each copy is sent. With 2, a job's last step survives the loss of any two of
-    #: its nodes, for twice the traffic and twice the memory for other nodes' copies. A job uses the
-    #: lowest number of its nodes. Range: 1 to 2.
+    #: Number of nodes to which each copy is sent. With 2, a job's last step survives the loss of
+    #: any two of its nodes, at the cost of twice the traffic and twice the memory for other nodes'
+    #: copies. If the nodes of a job have different values, the job uses the lowest. Range: 1 to 2.
     copies_partners: int = 1
-    #: Limit on the copies that a node sends, in bytes per second. 0: no limit.
+    #: Maximum rate at which a node sends copies, in bytes per second. 0: no limit.
     copies_bytes_per_second: int = 1_500_000_000
-    #: Limit on the memory for copies of this node's ranks, in bytes, and the same again for those
-    #: that other nodes send. A rank beyond it is watched, and the agent keeps no copies of it;
-    #: `outrider run` does while there is free memory. 0: all of `copies_dir`.
+    #: Limit on the memory for copies of this node's ranks, in bytes. The same limit applies
+    #: separately to the copies that other nodes send. A rank whose copies do not fit is still
+    #: monitored, but the agent keeps no copies of it. `outrider run` then keeps them while there is
+    #: free memory. 0: all space in `copies_dir` may be used.
     copies_bytes_max: int = 0
-    #: Address of the agent's `/metrics` page; `"node"` is the node's own address. Any address but
-    #: loopback requires `[security] viewer_token_file`.
+    #: Address of the agent's `/metrics` endpoint; `"node"` is the node's own address. Any address
+    #: but loopback requires `[security] viewer_token_file`.
     metrics_address: str = "127.0.0.1"
-    #: TCP port of the `/metrics` page. 0: no page. Range: 0 to 65535.
+    #: TCP port of the `/metrics` endpoint. 0: disabled. Range: 0 to 65535.
     metrics_port: int = 9470
-    #: PEM file with the certificate of the `/metrics` page. Requires `metrics_tls_key`. Empty: no
-    #: TLS.
+    #: PEM file with the certificate of the `/metrics` endpoint. Requires `metrics_tls_key`. Empty:
+    #: no TLS.
     metrics_tls_cert: SitePath = ""
     #: PEM file with the private key of `metrics_tls_cert`.
     metrics_tls_key: SitePath = ""
-    #: Seconds between heartbeats. A shorter interval detects a lost node sooner, and costs each
-    #: witness more. Range: 0.05 to 60.
+    #: Seconds between heartbeats. A shorter interval detects a lost node sooner, but puts more load
+    #: on each witness. Range: 0.05 to 60.
     heartbeat_seconds: float = 1.0
     #: Seconds between two reads of the progress that ranks report. Half of it is the mean delay of
     #: a `step` signal. Range: 0.01 to 10.
@@ -73,7 +74,7 @@ class AgentSection(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
     #: Minimum time between two `step` signals of a rank, in seconds. Jobs with short steps finish
     #: several in this time. Range: 0 to 60.
     step_signal_seconds: float = 0.5
-    #: Seconds between updates of the `/metrics` page. Range: 0.1 to 300.
+    #: Seconds between updates of the `/metrics` endpoint. Range: 0.1 to 300.
     metrics_seconds: float = 5.0
     #: Maximum time that a witness keeps a request for orders open (long polling), in seconds.
     #: Range: 0 to 60.

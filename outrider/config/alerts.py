@@ -40,14 +40,14 @@ class Redaction(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
 
 
 class SpareCheck(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """A command that checks a spare: at a restart, or by `[policy] node_check_seconds`."""
+    """A command that checks a spare: at a restart, or every `[policy] node_check_seconds`."""
 
     #: Program and arguments, with `{node}`, `{nodes}` (a host list of those that are tested
     #: together) and `{job}` (at a restart) replaced. It runs without a shell. Exit status 0: the
     #: spare is used; otherwise another spare is chosen. Empty: no check.
     command: tuple[str, ...] = ()
-    #: Seconds after which a check that has not finished counts as failed at a restart, and
-    #: otherwise has no verdict.
+    #: Time-out of a check, in seconds. At a restart, a check that times out counts as failed. At
+    #: other times it counts as neither passed nor failed.
     timeout_seconds: float = 20.0
 
 
@@ -128,27 +128,27 @@ class AlertsConfig(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True
     #: Seconds between two readings of what other tools report of nodes in Slurm and Kubernetes.
     #: Range: 1 to 300; 0: they are not read.
     node_reports_seconds: float = 60.0
-    #: Check of spares.
+    #: How spare nodes are tested.
     spare_check: SpareCheck = SpareCheck()
-    #: Seconds between checks of the outbox for new messages. A shorter interval delivers sooner and
-    #: costs one query each. Range: 0.01 to 10.
+    #: Seconds between checks of the outbox for new messages. A shorter interval delivers messages
+    #: sooner, but each check costs one query. Range: 0.01 to 10.
     poll_seconds: float = 0.05
-    #: Seconds until the first retry. The interval doubles with each further one, with jitter.
+    #: Seconds until the first retry. The interval doubles with each further retry, with jitter.
     backoff_seconds: float = 0.5
     #: Maximum interval between retries, in seconds.
     backoff_seconds_max: float = 300.0
     #: Number of consecutive failures after which nothing is sent to a target for a while.
     breaker_failures: int = 5
-    #: Longest time for which nothing is sent to such a target, in seconds. The first pause takes
-    #: 1 s; then one message is tried, and the pause doubles if it fails.
+    #: Longest pause in sending to a target that has reached `breaker_failures`, in seconds. The
+    #: first pause takes 1 s; then one message is tried, and the pause doubles if it fails.
     breaker_seconds: float = 30.0
-    #: Address of the deliverer's `/metrics` page. Any address but loopback requires
+    #: Address of the deliverer's `/metrics` endpoint. Any address but loopback requires
     #: `[security] viewer_token_file`.
     metrics_address: str = "127.0.0.1"
-    #: TCP port of the deliverer's `/metrics` page. 0: no page.
+    #: TCP port of the deliverer's `/metrics` endpoint. 0: disabled.
     metrics_port: int = 0
-    #: PEM file with the certificate of the `/metrics` page. Requires `metrics_tls_key`. Empty: no
-    #: TLS.
+    #: PEM file with the certificate of the `/metrics` endpoint. Requires `metrics_tls_key`. Empty:
+    #: no TLS.
     metrics_tls_cert: SitePath = ""
     #: PEM file with the private key of `metrics_tls_cert`.
     metrics_tls_key: SitePath = ""

@@ -45,7 +45,7 @@ class CollectorsSection(Struct, frozen=True, kw_only=True, forbid_unknown_fields
     #: Where procfs is mounted.
     proc_root: SitePath = "/proc"
     #: If set, only processes with this path in `OUTRIDER_AGENT` count as ranks.
-    #: `outrider run --watch` sets it, so that it leaves other jobs on the machine alone.
+    #: `outrider run --watch` sets it, so that it ignores other jobs on the machine.
     ranks_of_socket: str = ""
     #: Device of the kernel log.
     kmsg_path: SitePath = "/dev/kmsg"

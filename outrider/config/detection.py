@@ -9,58 +9,63 @@ class ReadingLimits(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fi
     """The keys of `[detection]` that judge readings and figures, live and in `outrider inspect`."""
 
     # --- GPUs ---
-    #: Temperature in degrees Celsius from which a slow GPU is hot (`gpu.thermal` in place of
-    #: `gpu.slow`). Data-centre GPUs begin to slow down at 87. A temperature alone is not a fault,
-    #: and a GPU that reports thermal throttling is hot at any temperature.
+    #: Temperature in degrees Celsius at or above which a slow GPU is classified as hot
+    #: (`gpu.thermal` in place of `gpu.slow`). Data-centre GPUs begin to slow down at 87. A
+    #: temperature alone is not a fault, and a GPU that reports thermal throttling is hot at any
+    #: temperature.
     gpu_hot_celsius: float = 87.0
     #: The same for the temperature of the GPU's memory.
     gpu_memory_hot_celsius: float = 95.0
-    #: Temperature from which a slow GPU is hot if it is also `gpu_above_peers_celsius` warmer than
-    #: the median of the other GPUs of its node.
+    #: Temperature at or above which a slow GPU is classified as hot if it is also
+    #: `gpu_above_peers_celsius` warmer than the median of the other GPUs of its node.
     gpu_warm_celsius: float = 75.0
     #: Difference from the other GPUs for `gpu_warm_celsius`, in degrees.
     gpu_above_peers_celsius: float = 15.0
-    #: A working GPU is slow if its clock is below this share of the median of the other GPUs of
-    #: its node. Healthy ones differ by a few percent. At most 1; 0: clocks are not compared.
+    #: A busy GPU counts as slow if its clock rate is below this fraction of the median of the other
+    #: GPUs of its node. Healthy ones differ by a few percent. At most 1; 0: clocks are not
+    #: compared.
     gpu_slow_ratio: float = 0.85
-    #: Below this share, a slow GPU's node is drained once its rank holds up the job. At most 1.
+    #: If a GPU's clock rate is below this fraction of the median, its node is drained as soon as
+    #: its rank slows down the job. At most 1.
     gpu_very_slow_ratio: float = 0.6
 
     # --- Loss ---
     #: A loss is a spike (`job.loss_spike`) if it exceeds its median by this many times its usual
     #: change between two reports, and by `loss_spike_ratio`. The largest jump in 42 public runs is
-    #: 5.3 changes.
+    #: 5.3 times the usual change.
     loss_spike_changes: float = 10.0
-    #: Share of the median loss by which a spike must exceed it. Twice as much is required until a
-    #: job has reported 20 losses.
+    #: Minimum amount by which a spike must exceed the median loss, as a fraction of that median.
+    #: Twice as much is required until a job has reported 20 losses.
     loss_spike_ratio: float = 0.15
-    #: Number of reports in a row after which a spike that is not healing pages. More
-    #: than 0. `outrider inspect` needs 3 at most.
+    #: Number of consecutive loss reports after which operators are paged if the loss is not
+    #: recovering from a spike. More than 0. `outrider inspect` caps this value at 3.
     loss_diverged_reports: int = 25
-    #: Number of reports over which a loss must hardly change to be flat (`job.loss_stagnant`). 2
-    #: to 10,000. `outrider inspect` needs 10 at most.
+    #: Number of reports over which a loss must stay almost constant to count as flat
+    #: (`job.loss_stagnant`). 2 to 10,000. `outrider inspect` caps this value at 10.
     loss_flat_reports: int = 50
-    #: Share by which the loss may be higher after a resume than before the stop. A larger jump is
-    #: `job.resume_mismatch`, unless it is within 8 of the loss's usual changes.
+    #: Fraction by which the loss may be higher after a resume than before the stop. A larger jump
+    #: is `job.resume_mismatch`, unless it is within 8 times the usual change of the loss.
     resume_loss_ratio: float = 0.2
 
     # --- Pace ---
-    #: A rank is a straggler (`job.straggler`) if its own work takes this many times that of the
-    #: median rank with the same work, in five of six steps. More than 1.
+    #: A rank is a straggler (`job.straggler`) if its compute time is this many times the median of
+    #: the ranks with the same workload, in five of six steps. More than 1.
     straggler_ratio: float = 1.12
-    #: Minimum by which its work must take longer, in seconds.
+    #: Minimum amount by which a straggler's compute time must exceed that median, in seconds.
     straggler_seconds_min: float = 0.02
-    #: A step is slow if it takes more than this many times the job's usual step. More than 1.
+    #: A step is slow if it takes more than this many times the job's usual step time. More than 1.
     slow_step_ratio: float = 1.15
-    #: Number of slow steps in a row after which operators are notified (`job.straggler`), although
-    #: no slow rank is known. In 42 public runs of healthy training, the longest streak above 1.1
-    #: times the usual step is four steps. 1 to 100.
+    #: Number of slow steps in a row after which operators are notified (`job.straggler`), even if
+    #: no slow rank has been identified. In 42 public runs of healthy training, the longest streak
+    #: above 1.1 times the usual step is four steps. 1 to 100.
     slow_steps: int = 5
-    #: Minimum time that these steps take together, in seconds. It prevents pages for a job of short
-    #: steps that a busy host held up for a moment. Until then a slow rank or loader is shown.
+    #: Minimum time that these slow steps must take in total, in seconds. It prevents pages when a
+    #: busy host briefly delays a job with short steps. Before this time, a slow rank or data loader
+    #: is only displayed.
     slow_steps_seconds_min: float = 30.0
-    #: A rank lacks data (`job.dataloader_stall`) if it waits for its loader for this share of a
-    #: step, and five times as long as the median rank, in five of six steps. At most 1.
+    #: A rank is starved of data (`job.dataloader_stall`) if it waits for its data loader for this
+    #: fraction of a step, and five times as long as the median rank, in five of six steps. At most
+    #: 1.
     data_wait_ratio: float = 0.3
 
     def __post_init__(self) -> None:
@@ -77,9 +82,9 @@ class ReadingLimits(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fi
 
 
 class DetectionSection(ReadingLimits, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """Limits for GPUs, loss and pace; when a node is lost or a job hangs; how long votes count.
+    """Thresholds for GPUs, loss, step time, lost nodes, hung jobs and the expiry of votes.
 
-    All numbers are 0 or more. What is done then is set in `[policy]`.
+    All numbers are 0 or more. The response to a detected fault is set in `[policy]`.
 
     ```toml
     [detection]
@@ -101,7 +106,7 @@ class DetectionSection(ReadingLimits, frozen=True, kw_only=True, forbid_unknown_
     #: node-days at 25 s, 0.007 at 35 s, if pauses of hosts are as in
     #: `decisions/0009-how-faults-are-confirmed.md`.
     hard_limit_seconds: float = 35.0
-    #: Seconds after which a node is hung (`node.hung`) whose kernel answers probes while its
+    #: Seconds after which a node counts as hung (`node.hung`) if its kernel answers probes but its
     #: processes and its job make no progress.
     hung_after_seconds: float = 60.0
     #: Minimum time before `node.hung`, in median steps of the node's job. It prevents false alarms
@@ -116,8 +121,9 @@ class DetectionSection(ReadingLimits, frozen=True, kw_only=True, forbid_unknown_
     heartbeats_before_judging: int = 3
 
     # --- Hanging jobs ---
-    #: Seconds without progress after which a job in the phase `init` hangs and is restarted. A
-    #: job's own limits (`limits`) take precedence over this and the following five keys.
+    #: Seconds without progress after which a job in the phase `init` counts as hung and is
+    #: restarted. A job's own limits (`limits`) take precedence over this and the following five
+    #: keys.
     init_seconds: float = 1800.0
     #: The same for the phase `compile`.
     compile_seconds: float = 3600.0
@@ -133,13 +139,13 @@ class DetectionSection(ReadingLimits, frozen=True, kw_only=True, forbid_unknown_
     #: are notified and a snapshot is taken. Healthy steps take up to 3.4 times the median, first
     #: steps 5.6 times.
     hang_steps: float = 3.7
-    #: Minimum of the time that `hang_steps` gives, in seconds.
+    #: Lower bound for the time computed from `hang_steps`, in seconds.
     hang_seconds_min: float = 29.5
 
     # --- Ranks that end ---
-    #: Seconds for which an exit without a known cause waits for a report of the kernel, such as an
-    #: Xid, in a job under `outrider run`. Such a job restarts on the same nodes at once, so a later
-    #: report costs it a second restart. 0: no wait.
+    #: Seconds to wait for a kernel message, such as an Xid, after a rank of a job under
+    #: `outrider run` exits without a known cause. Such a job restarts on the same nodes
+    #: immediately, so a message that arrives later causes a second restart. 0: no wait.
     exit_wait_seconds: float = 0.2
 
     # --- Votes ---

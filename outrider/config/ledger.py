@@ -30,13 +30,14 @@ class LedgerSection(Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tru
     password_file: SitePath = ""
     #: PEM file with the authorities to trust for `https` endpoints. Empty: the system's.
     tls_ca: SitePath = ""
-    #: PEM file with the certificate to show to etcd. Requires `tls_key`. Empty: none.
+    #: PEM file with the client certificate for etcd. Requires `tls_key`. Empty: none.
     tls_cert: SitePath = ""
     #: PEM file with the private key of `tls_cert`.
     tls_key: SitePath = ""
     #: File with the key that signs all that is stored in etcd, in the form of the files of
-    #: `[security]`; for witnesses and deliverers only. What is not signed with it is ignored, so
-    #: change `prefix` when you first set it. Empty: write access to etcd can order any action.
+    #: `[security]`; for witnesses and deliverers only. Entries that are not signed with it are
+    #: ignored, so change `prefix` when you first set it. Empty: anyone with write access to etcd
+    #: can trigger any action.
     key_file: SitePath = ""
     #: Prefix of all keys in etcd. Sites that share an etcd need different prefixes.
     prefix: str = "/outrider/"
@@ -52,7 +53,8 @@ class LedgerSection(Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tru
     poll_seconds: float = 0.02
     #: Maximum number of votes kept. The oldest are deleted first.
     votes_max: int = 200_000
-    #: Maximum number of agents' orders kept, with and without an expiry time each.
+    #: Maximum number of orders for agents that are kept. The limit applies separately to orders
+    #: with an expiry time and to orders without one.
     orders_max: int = 20_000
     #: Maximum number of rows in each of the other tables: incidents, their history, audit log,
     #: outbox. Open incidents and unsent messages are never deleted.

@@ -16,7 +16,7 @@ class PlanSection(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fiel
     gpus_per_node: float = 8
     #: Annualized failure rate: the share of GPUs that fail in a year. 0.01 is 1 %.
     afr: float | None = None
-    #: Failures that stop a job in 1000 days of a node.
+    #: Number of failures that stop a job, per 1000 node-days.
     failures_per_1000_node_days: float | None = None
     #: Mean time between failures of the whole job, in hours.
     mtbf_hours: float | None = None
@@ -39,7 +39,7 @@ class PlanSection(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fiel
     #: Hours until a failed node is back in service. Not set: nodes are out of service for 0.12 % of
     #: the time, as fitted to ByteRobust.
     repair_hours: float | None = None
-    #: Required probability that the spares suffice, between 0 and 1.
+    #: Required probability that there are enough spares, between 0 and 1.
     spare_target: float = 0.99
     #: Number of parameters of the model.
     parameters: float | None = None

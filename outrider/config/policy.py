@@ -43,12 +43,13 @@ class ScopeRule(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields
     mode: Mode | None = None
     #: Groups only, required: names of nodes, or prefixes that end in `*`.
     nodes: tuple[str, ...] = ()
-    #: Jobs only: seconds without a finished step after which the job is restarted, whatever holds
-    #: it up: a rank, its data loader or a hung node. It replaces `train_seconds`, `data_seconds`,
-    #: `hung_after_seconds` and the job's own limits for these phases. Operators are notified
-    #: earlier, after `hang_steps` usual steps. A silent node is replaced after this time too, if it
-    #: is below `hard_limit_seconds` and all jobs on the node have reached theirs. Limits and
-    #: brakes can still hold the restart back. More than 0.
+    #: Jobs only: seconds without a finished step after which the job is restarted, whatever the
+    #: cause of the stall: a rank, its data loader or a hung node. It replaces `train_seconds`,
+    #: `data_seconds`, `hung_after_seconds` and the job's own limits for these phases. Operators are
+    #: notified earlier, after `hang_steps` usual steps. A node that sends no heartbeats is also
+    #: replaced after this time, if the time is shorter than `hard_limit_seconds` and every job on
+    #: the node has reached its own `hang_seconds`. Rate limits and circuit breakers can still block
+    #: the restart. More than 0.
     hang_seconds: float | None = None
     #: Jobs only: `hung_after_seconds` of this job.
     hung_after_seconds: float | None = None
@@ -62,7 +63,7 @@ def matches_node(pattern: str, node: str) -> bool:
 
 
 class PolicySection(DetectionSection, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """How far automatic actions may go.
+    """Limits on automatic actions.
 
     All numbers are 0 or more. `safety.md` describes the limits and their order. The keys of
     `[detection]` are also accepted here.
@@ -83,21 +84,21 @@ class PolicySection(DetectionSection, frozen=True, kw_only=True, forbid_unknown_
     # --- Actions ---
     #: Seconds to wait for a snapshot of the surviving ranks, counted from the order or from their
     #: last report that they are still writing it. Then the job restarts from the last complete
-    #: snapshot. Ranks report once a second, so less than 3 may cut a slow snapshot off.
+    #: snapshot. Ranks report once a second, so less than 3 may abort a slow snapshot.
     snapshot_deadline_seconds: float = 5.0
     #: Longest wait for a snapshot that makes progress, in seconds from the order. 0: no longer than
     #: `snapshot_deadline_seconds`.
     snapshot_wait_seconds_max: float = 600.0
-    #: Seconds after which a quarantine, drain, restart or notification counts as failed. The time
-    #: for which a snapshot that makes progress holds it back is added.
+    #: Seconds after which a quarantine, drain, restart or notification counts as failed. Time spent
+    #: waiting for a snapshot that is making progress does not count.
     action_deadline_seconds: float = 60.0
     #: Maximum number of restarts of a job within `job_window_seconds`. Further ones are refused and
     #: operators are notified. 0: no limit.
     job_restarts_max: int = 5
     #: Period for `job_restarts_max`, in seconds.
     job_window_seconds: float = 3600.0
-    #: Maximum number of incidents per hour for which nodes or jobs are touched (quarantine, drain,
-    #: restart), in the whole cluster. 0: no limit.
+    #: Maximum number of incidents per hour for which Outrider acts on nodes or jobs (quarantine,
+    #: drain, restart), in the whole cluster. 0: no limit.
     cluster_actions_per_hour: int = 30
     #: The same for the nodes of one rack. 0: no limit.
     rack_actions_per_hour: int = 6
@@ -107,8 +108,8 @@ class PolicySection(DetectionSection, frozen=True, kw_only=True, forbid_unknown_
     drain_needs_spare: bool = True
     #: Whether a node becomes a spare when it is released, in place of the spare that took its slot.
     refill_spares: bool = False
-    #: A node that was taken out of service this many times within `lemon_days` is no longer used as
-    #: a spare, even after a release. 0: no limit.
+    #: A node that was drained or quarantined this many times within `lemon_days` is no longer used
+    #: as a spare, even after a release. 0: no limit.
     lemon_count: int = 3
     #: Period for `lemon_count`, in days.
     lemon_days: float = 30.0
@@ -118,18 +119,21 @@ class PolicySection(DetectionSection, frozen=True, kw_only=True, forbid_unknown_
     #: What happens without an approval in time: `refuse` takes no action, and a later approval has
     #: no effect; `act` carries the actions out.
     approval_default: Literal["refuse", "act"] = "refuse"
-    #: Number of failures of a job without progress between them: a new complete snapshot, a later
-    #: step, or ten minutes of training that end at another step. After one more it restarts from
-    #: the snapshot before the newest; after two more it is not restarted. 0: no limit.
+    #: Number of times that a job may fail without making progress in between. Progress is a new
+    #: complete snapshot, a later step, or ten minutes of training that end at a different step.
+    #: After one more failure, the job restarts from its second newest snapshot. After two more, it
+    #: is not restarted. 0: no limit.
     crash_loop_attempts: int = 3
-    #: If the same node is first to fail twice within this many seconds, the job's ranks there move
-    #: to a spare. Agents need this key too, for the launchers. 0: they never move for this reason.
+    #: If the same node is the first to fail in two failures of a job within this many seconds, the
+    #: job's ranks on that node move to a spare. Set this key in the agents' configuration too,
+    #: because the launchers use it. 0: they never move for this reason.
     node_failure_seconds: float = 21600.0
     #: Seconds for which a job keeps its allocation, and its state in memory, while it waits for a
-    #: node or for storage that hangs. Agents need this key too, for the launchers.
+    #: node or for storage that hangs. Set this key in the agents' configuration too, because the
+    #: launchers use it.
     wait_seconds: float = 3600.0
-    #: Seconds for which a job that was pre-empted or suspended may stay so before operators are
-    #: notified. 0: no limit.
+    #: Seconds for which a job that was pre-empted or suspended may remain in that state before
+    #: operators are notified. 0: no limit.
     queue_seconds: float = 86400.0
     #: Repairs that are ordered for a node that is out of service, if its fault calls for one. Each
     #: counts towards the limits per hour. `[alerts.repair]` carries them out. Empty: none.
@@ -137,28 +141,33 @@ class PolicySection(DetectionSection, frozen=True, kw_only=True, forbid_unknown_
     #: Seconds for which an ordered repair waits until its node is idle.
     repair_deadline_seconds: float = 86400.0
     #: Seconds after which a waiting spare is tested again with `[alerts.spare_check]`, in mode
-    #: `act`. A restart then does not wait for that command, and it also runs on repaired nodes and
-    #: on those of a job in a crash loop (`check-nodes.md`). 0: it runs only at a restart.
+    #: `act`. If this is set, a restart does not wait for that command, and the command also runs on
+    #: repaired nodes and on the nodes of a job in a crash loop (`check-nodes.md`). 0: the command
+    #: runs only at a restart.
     node_check_seconds: float = 0.0
-    #: Whether a job with a NaN or a lasting spike runs those steps again, to show whether a GPU or
-    #: the data is the cause. Agents need this key too. `verdict.md` describes it.
+    #: Whether a job with a NaN or a persistent loss spike runs those steps again, to show whether a
+    #: GPU or the data is the cause. Set this key in the agents' configuration too. `verdict.md`
+    #: describes it.
     verdict_by_replay: bool = False
-    #: Most sound steps that a job runs again to reach the steps of a replay.
+    #: Maximum number of healthy steps that a job repeats to get from a snapshot to the steps that
+    #: `verdict_by_replay` runs again.
     replay_steps_max: int = 5000
 
     # --- Mass failures ---
-    #: Number of nodes that may be lost within `brake_window_seconds` without a common cause. If
-    #: more are lost, all actions wait for `brake_hold_seconds`.
+    #: Circuit breaker for mass failures: the number of nodes that may be lost within
+    #: `brake_window_seconds` without a common cause. If more are lost, all actions wait for
+    #: `brake_hold_seconds`.
     brake_nodes: int = 3
-    #: The same as a share of all nodes, between 0 and 1. The larger number applies.
+    #: The same limit as a fraction of all nodes, between 0 and 1. The larger of the two limits
+    #: applies.
     brake_nodes_ratio: float = 0.02
     #: Period for `brake_nodes` and `brake_nodes_ratio`, in seconds.
     brake_window_seconds: float = 30.0
     #: Seconds for which actions wait after the last lost node.
     brake_hold_seconds: float = 30.0
-    #: Share of all nodes, more than 0 and at most 1. If this many are silent at once without a
-    #: common cause, the monitoring itself has probably failed (`monitor.blind`), and no action is
-    #: taken.
+    #: Fraction of all nodes, more than 0 and at most 1. If this many nodes stop sending heartbeats
+    #: at the same time without a common cause, the monitoring itself has probably failed
+    #: (`monitor.blind`), and no action is taken.
     blind_ratio: float = 0.08
 
     # --- Overrides ---

@@ -8,12 +8,12 @@ from outrider.config.paths import SitePath
 
 
 class PowerSection(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """Sources outside a node that witnesses ask when the node falls silent.
+    """Out-of-band sources that witnesses query when a node stops sending heartbeats.
 
-    A host without power and a frozen one look the same to all other nodes, so `node.lost` takes
-    `hard_limit_seconds`. If a source says that the power is off, it is confirmed within about 6 s.
-    No answer, or "on", proves nothing. Set `redfish`, `command` or both; the witnesses, not the
-    nodes, need access.
+    A host without power and a frozen one look the same to all other nodes, so confirming
+    `node.lost` takes `hard_limit_seconds`. If a source reports that the power is off, the fault is
+    confirmed within about 6 s. No answer, or "on", proves nothing. Set `redfish`, `command` or
+    both; the witnesses, not the nodes, need access.
 
     ```toml
     [power]
@@ -22,18 +22,19 @@ class PowerSection(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
     ```
     """
 
-    #: Address of a node's BMC. `{node}` is replaced by the node's name. Empty: BMCs are not asked.
+    #: Address of a node's BMC. `{node}` is replaced by the node's name. Empty: BMCs are not
+    #: queried.
     redfish: str = ""
-    #: File with user and password for Redfish, as `user:password` in one line. A user who may only
-    #: read is enough. Empty: no login.
+    #: File with user and password for Redfish, as `user:password` in one line. A read-only user is
+    #: enough. Empty: no login.
     login_file: SitePath = ""
     #: PEM file with the certificate authorities of the BMCs. Empty: the system's.
     ca_file: SitePath = ""
-    #: Whether to check the certificates of the BMCs. Many have one that they signed themselves.
+    #: Whether to check the certificates of the BMCs. Many BMCs have a self-signed certificate.
     check_certificates: bool = True
-    #: A command of the site, for example for a cloud's interface, a power strip or a switch port.
-    #: `{node}` is replaced. Its last line must be `off` (the node has no power, or no link) or
-    #: `on`; other answers and other exit statuses than 0 mean that it does not know.
+    #: A site-specific command that queries, for example, a cloud API, a power strip or a switch
+    #: port. `{node}` is replaced. Its last line must be `off` (the node has no power, or no link)
+    #: or `on`; any other output, or a non-zero exit status, means that the state is unknown.
     command: tuple[str, ...] = ()
     #: Seconds to wait for an answer. Range: more than 0 to 30.
     timeout_seconds: float = 3.0

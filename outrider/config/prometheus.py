@@ -18,8 +18,8 @@ _MATCHER: Final = re.compile(
 class PrometheusSection(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """Prometheus, or a store with its HTTP API, that has the series of the nodes' exporters.
 
-    With `url`, each witness watches the nodes of `[fleet]` that have no agent through it.
-    `outrider inspect --prometheus` uses the other keys if it is given the same address.
+    If `url` is set, each witness uses this store to monitor the nodes in `[fleet]` that have no
+    agent. `outrider inspect --prometheus` uses the other keys if it is given the same address.
 
     ```toml
     [prometheus]
@@ -33,7 +33,8 @@ class PrometheusSection(msgspec.Struct, frozen=True, kw_only=True, forbid_unknow
     url: str = ""
     #: File with a bearer token. It is read again for each request. Empty: none.
     token_file: SitePath = ""
-    #: File with `user:password` in one line, for a basic login in place of a token. Empty: none.
+    #: File with `user:password` in one line, for HTTP basic authentication instead of a token.
+    #: Empty: none.
     login_file: SitePath = ""
     #: PEM file with the certificate authorities of the store. Empty: the system's.
     ca_file: SitePath = ""
@@ -43,16 +44,18 @@ class PrometheusSection(msgspec.Struct, frozen=True, kw_only=True, forbid_unknow
     headers: dict[str, str] = {}
     #: Labels that all series must have, if the store holds several clusters: `{ cluster = "a" }`.
     labels: dict[str, str] = {}
-    #: The same as label matchers of PromQL: `cluster="a",job=~"dcgm.*|node"`. Empty: all series.
+    #: The same filter, written as PromQL label matchers: `cluster="a",job=~"dcgm.*|node"`. Empty:
+    #: all series.
     selector: str = ""
-    #: The label that names the nodes, where the labels conflict. Empty: all the evidence decides.
+    #: The label to take node names from, if labels conflict. Empty: node names are inferred from
+    #: all available evidence.
     node_label: str = ""
-    #: Seconds between two readings of a witness. Range: 1 to 120.
+    #: Seconds between two polls of the store by each witness. Range: 1 to 120.
     interval_seconds: float = 30.0
     #: Seconds to wait for one answer. Range: 1 to 600.
     timeout_seconds: float = 60.0
-    #: Queries that `outrider inspect` has running at a time. Each keeps about one core of the store
-    #: busy. A witness always has one. Range: 1 to 16.
+    #: Number of queries that `outrider inspect` runs concurrently. Each keeps about one core of the
+    #: store busy. A witness always runs one query at a time. Range: 1 to 16.
     concurrent_queries: int = 2
 
     def __post_init__(self) -> None:

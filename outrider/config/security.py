@@ -27,7 +27,7 @@ from outrider.system.atomic_files import replace_file
 
 
 class Team(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """People who may see and command some jobs only.
+    """A team whose members may view and control only certain jobs.
 
     ```toml
     [[security.teams]]
@@ -39,14 +39,14 @@ class Team(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True
 
     #: Name in the audit log.
     name: str
-    #: Names of its jobs; `*` stands for any text.
+    #: Names of the team's jobs; `*` matches any text.
     jobs: tuple[str, ...] = ()
-    #: Kubernetes namespaces whose jobs are its own. They must be among those of
+    #: Kubernetes namespaces whose jobs belong to the team. They must be among those of
     #: `[[alerts.kubernetes]]`, and the witnesses must run in that cluster.
     namespaces: tuple[str, ...] = ()
-    #: Bearer token that reads its jobs and their incidents.
+    #: Bearer token for read access to the team's jobs and their incidents.
     viewer_token_file: SitePath = ""
-    #: Bearer token that also gives commands about them.
+    #: Bearer token that also allows operator commands on the team's jobs and incidents.
     operator_token_file: SitePath = ""
     #: Groups of `[security.proxy]` whose members are its viewers.
     viewer_groups: tuple[str, ...] = ()
@@ -59,14 +59,16 @@ class Team(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True
 
 
 class LoginProxy(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """A reverse proxy that logs people in, for example by OIDC, and names them in headers.
+    """A reverse proxy that authenticates users, for example by OIDC, and names them in headers.
 
-    Its headers count only if `addresses` or `secret_file` is set; if both are, both must match.
+    Its headers are trusted only if `addresses` or `secret_file` is set; if both are, both must
+    match.
     """
 
-    #: Addresses or networks from which it connects. Every program there can claim any name.
+    #: Addresses or networks from which the proxy connects. Any program at these addresses can claim
+    #: to be any user.
     addresses: tuple[str, ...] = ()
-    #: File with a secret that it sends in the header `Outrider-Proxy-Secret`.
+    #: File with a secret that the proxy sends in the header `Outrider-Proxy-Secret`.
     secret_file: SitePath = ""
     #: Header with the person's name, which the audit log shows.
     user_header: str = "X-Forwarded-User"
@@ -91,16 +93,16 @@ class SecuritySection(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_
     """
 
     #: Key from which each node's own credential is derived. Needed by witnesses and by
-    #: `outrider enroll`. It must not be on a GPU node: its holder can speak for every node.
+    #: `outrider enroll`. It must not be on a GPU node: anyone who has it can impersonate any node.
     node_key_file: SitePath = ""
     #: Credential of this node, written by `outrider enroll`. With it the node can report about
     #: itself and its own jobs only.
     node_credential_file: SitePath = ""
     #: Key that signs heartbeats (keyed BLAKE2s), shared by all nodes without a credential of their
-    #: own. Leave it out where every node has one.
+    #: own. Omit it if every node has its own credential.
     heartbeat_key_file: SitePath = ""
     #: Bearer token with which agents send signals and fetch orders, shared by all nodes without a
-    #: credential of their own. One such node can speak for all others.
+    #: credential of their own. Any node with this token can impersonate all the others.
     agent_token_file: SitePath = ""
     #: Bearer token of operators, who may approve, acknowledge and pause.
     operator_token_file: SitePath = ""
@@ -112,9 +114,9 @@ class SecuritySection(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_
     #: Kubernetes service account, as `NAMESPACE/NAME`, whose pods get the credential of their node
     #: from the witnesses. Requires `node_key_file`.
     enroll_account: str = ""
-    #: Teams with rights to their own jobs.
+    #: Teams with access to their own jobs.
     teams: tuple[Team, ...] = ()
-    #: Login of people through a proxy.
+    #: User login through a reverse proxy.
     proxy: LoginProxy = LoginProxy()
 
     def __post_init__(self) -> None:

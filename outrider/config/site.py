@@ -28,7 +28,7 @@ class SiteSection(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fiel
     #: What Outrider does on a confirmed fault: `observe` records it, `advise` also notifies
     #: operators and acts after their approval, `act` acts within the limits of `[policy]`.
     mode: Literal["observe", "advise", "act"] = "observe"
-    #: Format of this file. A release refuses a file with a higher number than it knows.
+    #: Format version of this file. Outrider rejects a file with a higher version than it supports.
     format: int = FORMAT
 
     def __post_init__(self) -> None:

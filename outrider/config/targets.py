@@ -131,12 +131,12 @@ class SlurmTarget(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True)
     rank_map_dir: SitePath = "outrider-state/ranks"
     #: Seconds to wait until the processes of the previous attempt have ended.
     settle_seconds: float = 60.0
-    #: Seconds for which a restarted job may wait in the queue. After a third of them Slurm chooses
-    #: the replacements, after two thirds all nodes; then the restart has failed, and the page has
-    #: Slurm's reason.
+    #: Seconds for which a restarted job may wait in the queue. After a third of this time, Slurm
+    #: may choose the replacement nodes. After two thirds, it may choose all nodes. After the full
+    #: time, the restart counts as failed, and the alert includes Slurm's reason.
     start_seconds: float = 30.0
-    #: Reasons of nodes that mean a failure; `*` matches any text. Nodes with other reasons are only
-    #: kept from being used as spares.
+    #: Values of a node's `Reason` in Slurm that indicate a failure; `*` matches any text. Nodes
+    #: with other reasons are only excluded from use as spares.
     failure_reasons: tuple[str, ...] = ("NHC*", "*log error*", "Kill task fail*", "Low *", "gres/*")
     #: Time-out of one request, in seconds. More than 0.
     timeout_seconds: float = 5.0
@@ -183,7 +183,7 @@ class KubernetesTarget(Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     #: Whether to watch Kueue's Workloads, so that a preempted job is not reported as a fault.
     watch_kueue: bool = True
     #: Seconds for which a restarted job is watched. If it fails or its pods find no node in this
-    #: time, the restart has failed, and the page has the reason. 0: it is not watched.
+    #: time, the restart counts as failed, and the alert includes the reason. 0: it is not watched.
     start_seconds: float = 30.0
     #: Types or reasons of node conditions that mean a failure while they are true; `*` matches any
     #: text. Events with such a type or reason are warnings. The defaults are those of NVSentinel
@@ -261,7 +261,8 @@ class ExtensionTarget(Struct, frozen=True, kw_only=True, forbid_unknown_fields=T
     name: str
     #: Name of the entry point, in the group `outrider.targets` or `outrider.schedulers`.
     kind: str
-    #: What that kind needs; it checks them when the deliverer starts. Name secrets by their files.
+    #: Settings for this kind of target, which validates them when the deliverer starts. For a
+    #: secret, give the path of a file that contains it.
     settings: dict[str, str | int | float | bool | list[str]] = {}
     #: Types of webhooks to send (`webhooks.md`). Empty: all that this kind of target supports.
     types: tuple[str, ...] = ()
@@ -276,7 +277,7 @@ class ExtensionTarget(Struct, frozen=True, kw_only=True, forbid_unknown_fields=T
 
 
 class CommandTarget(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """A program that carries out what no other target does, such as restarting an agent.
+    """A program for actions that no other target handles, such as restarting an agent.
 
     ```toml
     [[alerts.commands]]
@@ -289,9 +290,9 @@ class CommandTarget(Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tru
     #: Name in the outbox and the audit log.
     name: str
     #: Program and arguments. It runs without a shell, with `{node}`, `{job}`, `{attempt}`,
-    #: `{fence}`, `{incident}`, `{fault}` and `{id}` (the webhook's ID) replaced; names that a
-    #: program could read as an option or a shell as syntax are refused. The webhook's body is on
-    #: standard input. Exit status 0: done; 75 or a time-out: retried; others: a dead letter.
+    #: `{fence}`, `{incident}`, `{fault}` and `{id}` (the webhook's ID) replaced; names that could
+    #: be mistaken for a command-line option or for shell syntax are rejected. The webhook's body is
+    #: on standard input. Exit status 0: done; 75 or a time-out: retried; others: a dead letter.
     command: tuple[str, ...]
     #: Types of webhooks for which to run it (`webhooks.md`).
     types: tuple[str, ...]
@@ -327,11 +328,13 @@ class NodeRepairTarget(Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     #: Name of the `[[alerts.kubernetes]]` whose NVSentinel does the repairs that have no command.
     nvsentinel: str = ""
     #: Command that checks the node afterwards. Exit status 0: the node returns to service; 75 or
-    #: 255: it is tried again; others: the node stays out. Empty: an operator releases the node.
+    #: 255: it is tried again; any other status: the node stays out of service. Empty: an operator
+    #: releases the node.
     check: tuple[str, ...] = ()
     #: Time-out of the repair, and of the check, in seconds. More than 0.
     timeout_seconds: float = 1800.0
-    #: Seconds between two looks at a node that is awaited, and before each check. More than 0.
+    #: Seconds between two polls while Outrider waits for a node, and the delay before each check.
+    #: More than 0.
     poll_seconds: float = 30.0
 
     def __post_init__(self) -> None:

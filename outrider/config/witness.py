@@ -29,8 +29,8 @@ class Member(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     #: Address on which it listens, if that is not `address`: `0.0.0.0` behind a Kubernetes service
     #: or a port forwarding. Empty: `address`.
     listen: str = ""
-    #: What can fail together with this witness: its host, rack or power feed. `status` warns if two
-    #: witnesses have the same. Empty: the address.
+    #: Failure domain of this witness: its host, rack or power feed. `status` warns if two witnesses
+    #: have the same value. Empty: the address.
     vantage: str = ""
     #: PEM file with the certificate for the HTTP port. Requires `tls_key`. Empty: no TLS.
     tls_cert: SitePath = ""
@@ -39,7 +39,7 @@ class Member(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     #: PEM file with the certificate authorities that clients trust. Empty: the system's.
     tls_ca: SitePath = ""
     #: PEM file with the authorities of the nodes' certificates. If it is set, a node's credential
-    #: counts only together with a certificate that has the node's name as a DNS name.
+    #: is accepted only together with a certificate that has the node's name as a DNS name.
     tls_node_ca: SitePath = ""
     #: PEM file on each GPU node with its certificate for this witness. Requires `tls_node_key`.
     tls_node_cert: SitePath = ""
@@ -107,7 +107,8 @@ class WitnessSection(Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
     ```
     """
 
-    #: All witnesses, three or five. An even number tolerates no more failures than one less.
+    #: All witnesses, three or five. An even number adds no fault tolerance: four witnesses tolerate
+    #: as many failures as three.
     members: tuple[Member, ...] = ()
     #: Whether it is intended that witnesses can fail together, for example on one machine. `status`
     #: shows it in either case.
@@ -120,20 +121,22 @@ class WitnessSection(Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
     #: of GPUs. Then it answers 503, and agents send the signals later.
     signals_queue_max: int = 50_000
     #: A witness's compressed journal takes up to twice this many bytes on disk. `status` warns if
-    #: that holds less than a day. 0: no journal.
+    #: that space holds less than a day of signals. 0: no journal.
     journal_bytes_max: int = 4 << 30
-    #: Hours for which the journal is kept. What led to a confirmed incident is kept as long as the
-    #: ledger has the incident, in up to `journal_bytes_max`. More than 0.
+    #: Hours for which the journal is kept. The excerpt that led to a confirmed incident is kept as
+    #: long as the incident is in the ledger. These excerpts take up to `journal_bytes_max` bytes.
+    #: More than 0.
     journal_hours: float = 48.0
-    #: Days for which the time of jobs and the logs of nodes are kept for `outrider report`. More
-    #: than 0.
+    #: Days for which the time accounting of jobs and the logs of nodes are kept for
+    #: `outrider report`. More than 0.
     history_days: float = 92.0
-    #: Number of senders for which repeated signals are detected. Each takes about 200 bytes.
+    #: Number of senders for which duplicate signals are detected. Each takes about 200 bytes.
     nodes_max: int = 65_536
     #: Seconds between two checks whether the witness itself was stalled. Range: 0.01 to 1.
     tick_seconds: float = 0.1
-    #: Delay of such a check, in seconds, that is logged as a stall. At least twice `tick_seconds`.
-    #: From `detection.stall_seconds` on, the witness also abstains from votes on silent nodes.
+    #: If such a check is late by this many seconds, a stall is logged. At least twice
+    #: `tick_seconds`. If the delay reaches `detection.stall_seconds`, the witness also abstains
+    #: from votes on nodes with missing heartbeats.
     stall_seconds: float = 0.5
 
     def __post_init__(self) -> None:

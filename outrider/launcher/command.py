@@ -206,14 +206,27 @@ class Arguments(TypedDict):
     },
     epilog="Options that only torchrun's own rendezvous needs are accepted and ignored.",
 )
-@_option("--nnodes", help="Nodes, or MIN:MAX. Default: those of the Slurm step, else 1.")
-@_option("--nproc-per-node", default="1", show_default=True, help="Ranks on each node, or `gpu`.")
-@_option("--spares", type=int, default=0, help="How many of the nodes wait to replace others.")
+@_option(
+    "--nnodes", help="Number of nodes, or MIN:MAX. Default: the nodes of the Slurm step, else 1."
+)
+@_option(
+    "--nproc-per-node",
+    default="1",
+    show_default=True,
+    help="Number of ranks on each node, or `gpu` for one rank per GPU.",
+)
+@_option(
+    "--spares",
+    type=int,
+    default=0,
+    help="How many of the nodes are kept as spares, to replace failed nodes.",
+)
 @_option(
     "--request-spare",
     default="",
     metavar="COMMAND",
-    help="Asks for a new spare when one is used, such as `sbatch -N1`: it gets a script to run.",
+    help="Command that requests a new spare when one is used, such as `sbatch -N1`. It receives "
+    "the script to run on its standard input.",
 )
 @_option("--preflight", is_flag=True, help="Test the nodes first; spares replace those that fail.")
 @_option(
@@ -227,24 +240,25 @@ class Arguments(TypedDict):
 @_option(
     "--max-restarts",
     type=click.IntRange(0),
-    help=f"Restarts after failures; those that a site orders do not count. Default: {RESTARTS}, "
-    "but none that could overwrite the checkpoint of a script that does not resume.",
+    help="Maximum number of restarts after failures. Restarts that the site orders do not count. "
+    f"Default: {RESTARTS}, but no restart if it could overwrite the checkpoint of a script that "
+    "does not resume.",
 )
 @_option("--rdzv-endpoint", help="HOST:PORT of the first node. Default: from Slurm.")
 @_option("--rdzv-id", help="Name of the job. Default: $OUTRIDER_JOB, else the scheduler's.")
 @_option("--master-addr", help="The first node, if --rdzv-endpoint is not given.")
-@_option("--master-port", type=click.IntRange(0, 65535), help="Port that goes with --master-addr.")
+@_option("--master-port", type=click.IntRange(0, 65535), help="Port to use with --master-addr.")
 @_option("--node-rank", type=click.IntRange(0), help="Position of this node. Default: from Slurm.")
-@_option("--local-addr", help="Address of this node for the others.")
+@_option("--local-addr", help="Address at which the other nodes reach this node.")
 @click.option(
     "--secret-file",
     envvar=SECRET_VARIABLE,
     metavar="FILE|auto|none",
-    help=f"The secret that the launchers prove to each other. Default: ${SECRET_VARIABLE}, else "
-    "auto: from the snapshot folder, the site or the home folder. With none, anyone can join or "
-    "restart the job.",
+    help="Shared secret with which the launchers authenticate each other. "
+    f"Default: ${SECRET_VARIABLE}, else auto, which takes the secret from the snapshot folder, "
+    "the site or the home folder. With none, anyone can join or restart the job.",
 )
-@_option("--standalone", is_flag=True, help="This node alone.")
+@_option("--standalone", is_flag=True, help="Run the job on this node only.")
 @_option("--node", help="Name of this node, if several launchers run on one host.")
 @_option(
     "--preload",
@@ -255,7 +269,7 @@ class Arguments(TypedDict):
 @_option(
     "--log-dir",
     type=click.Path(file_okay=False, path_type=Path),
-    help="Keep the output of every rank there.",
+    help="Save the output of every rank in this folder.",
 )
 @_option(
     "--watch", is_flag=True, help="Start witnesses and an agent for this machine, if it has none."
@@ -264,12 +278,18 @@ class Arguments(TypedDict):
 @_option(
     "--status-file",
     type=click.Path(dir_okay=False, path_type=Path),
-    help="Write the job's exit status there. srun reports that of a lost node.",
+    help="Write the job's exit status to this file. Use it under srun, which reports the exit "
+    "status of a lost node instead.",
 )
-@_option("--redirects", "-r", default="0", help="3: show no output of ranks on the console.")
+@_option(
+    "--redirects",
+    "-r",
+    default="0",
+    help="With the value 3, the output of ranks is not shown on the console.",
+)
 @_option("--tee", "-t", default="0", hidden=True)
-@_option("--no-prefix", is_flag=True, help="Pass the output of ranks on unchanged.")
-@_option("--local-ranks-filter", help="Show the output of these local ranks only: 0,1.")
+@_option("--no-prefix", is_flag=True, help="Print the output of ranks unchanged, without a prefix.")
+@_option("--local-ranks-filter", help="Show the output of these local ranks only, such as 0,1.")
 @_option(
     "--shutdown-timeout",
     type=click.FloatRange(0),

@@ -26,34 +26,72 @@ PICTURE_FORMATS = (".png", ".svg", ".pdf")
 
 @click.command("plan")
 @click.option("--gpus", type=float, help="GPUs of the job.")
-@click.option("--gpus-per-node", type=float, help="GPUs in a node [8].")
-@click.option("--afr", type=float, help="Rate: share of GPUs that fail in a year (0.01 = 1 %).")
-@click.option("--failures-per-1000-node-days", type=float, help="Rate: failures that stop a job.")
-@click.option("--mtbf-hours", type=float, help="Rate: hours between two failures of the whole job.")
+@click.option("--gpus-per-node", type=float, help="Number of GPUs in a node. Default: 8.")
 @click.option(
-    "--observed-failures", type=float, help="Rate: failures counted, with --observed-days."
+    "--afr",
+    type=float,
+    help="Failure rate, as the fraction of GPUs that fail in a year (0.01 = 1 %).",
 )
-@click.option("--observed-days", type=float, help="Days in which they were counted.")
+@click.option(
+    "--failures-per-1000-node-days",
+    type=float,
+    help="Failure rate, as failures that stop a job per 1000 node-days.",
+)
+@click.option(
+    "--mtbf-hours",
+    type=float,
+    help="Failure rate, as the mean number of hours between two failures of the whole job.",
+)
+@click.option(
+    "--observed-failures",
+    type=float,
+    help="Failure rate, as the number of failures counted in --observed-days.",
+)
+@click.option(
+    "--observed-days", type=float, help="Days in which the --observed-failures were counted."
+)
 @click.option(
     "--save-seconds",
     type=float,
-    help="Time for which a save blocks training [from size and bandwidth, or 60].",
-)
-@click.option("--interval-seconds", type=float, help="Training between two saves [Young's].")
-@click.option(
-    "--restart-seconds", type=float, help="From the decision to the first new step [300]."
-)
-@click.option("--detect-seconds", type=float, help="From the failure to the decision [0].")
-@click.option(
-    "--days", type=float, help="Days without a failure, for the survival probability [7]."
+    help="Seconds for which a save blocks training. Default: computed from size and bandwidth, "
+    "or 60.",
 )
 @click.option(
-    "--repair-hours", type=float, help="How long a failed node is out [0.12 % of the time]."
+    "--interval-seconds",
+    type=float,
+    help="Seconds of training between two saves. Default: the optimum from Young's formula.",
 )
-@click.option("--spare-target", type=float, help="Probability that the spares suffice [0.99].")
-@click.option("--parameters", type=float, help="Parameters of the model (405e9).")
 @click.option(
-    "--bytes-per-parameter", type=float, help="State for each parameter [12: Adam in float32]."
+    "--restart-seconds",
+    type=float,
+    help="Seconds from the decision to restart until the first new step. Default: 300.",
+)
+@click.option(
+    "--detect-seconds",
+    type=float,
+    help="Seconds from the failure to the decision to restart. Default: 0.",
+)
+@click.option(
+    "--days",
+    type=float,
+    help="Period in days for which to compute the probability of no failure. Default: 7.",
+)
+@click.option(
+    "--repair-hours",
+    type=float,
+    help="Hours until a failed node is back in service. Default: nodes are out of service for "
+    "0.12 % of the time.",
+)
+@click.option(
+    "--spare-target",
+    type=float,
+    help="Required probability that there are enough spares. Default: 0.99.",
+)
+@click.option("--parameters", type=float, help="Number of parameters of the model, such as 405e9.")
+@click.option(
+    "--bytes-per-parameter",
+    type=float,
+    help="Bytes of state for each parameter. Default: 12, for Adam in float32.",
 )
 @click.option(
     "--bandwidth-gbytes",
@@ -63,15 +101,18 @@ PICTURE_FORMATS = (".png", ".svg", ".pdf")
 @click.option(
     "--step-seconds",
     type=float,
-    help="Time of a step; shows ETTR with a snapshot at each failure, and with --parameters what "
-    "copies in memory cost.",
+    help="Duration of a training step. If given, also shows the ETTR with a snapshot at each "
+    "failure and, with --parameters, the cost of in-memory copies.",
 )
 @click.option(
     "--history",
     type=click.Path(dir_okay=False, path_type=Path),
-    help="Rate, repair time and spares from the site's past: `outrider report --json`, or CSV.",
+    help="Derive failure rate, repair time and spares from the site's history: the output of "
+    "`outrider report --json`, or a CSV file.",
 )
-@click.option("--history-nodes", type=float, help="Nodes of the fleet in a history in CSV.")
+@click.option(
+    "--history-nodes", type=float, help="Number of nodes in the fleet, if --history is a CSV file."
+)
 @click.option("--plot", type=click.Path(path_type=Path), help="Write a picture (.png, .svg, .pdf).")
 @config_option
 @click.option("--json", "as_json", is_flag=True, help="Print one JSON object.")
@@ -87,10 +128,10 @@ def plan(
 
     The section [plan] of the configuration gives the defaults.
 
-    Times in the JSON output are seconds, shares lie between 0 and 1. `mtbf_s` is the job's.
-    `interval_s` is the interval given, else Young's, which has the least `overhead` =
-    `save_overhead` + `lost_overhead`. `availability` = MTBF / (MTBF + restart + detection); `ettr`
-    is Meta's E[ETTR] and includes restart and detection too.
+    In the JSON output, times are in seconds and fractions are between 0 and 1. `mtbf_s` is the MTBF
+    of the whole job. `interval_s` is the given interval, or else the interval from Young's formula,
+    which minimizes `overhead` = `save_overhead` + `lost_overhead`. `availability` = MTBF / (MTBF +
+    restart + detection); `ettr` is Meta's E[ETTR] and includes restart and detection too.
     """
     section = _section(config, options)
     if history is None:

@@ -48,7 +48,8 @@ config.add_command(init)
 def check(config: Path | None) -> int:
     """Read the configuration file as every service does, and report all errors in it.
 
-    `outrider doctor` also checks what the settings name: files, ports, addresses, schedulers.
+    `outrider doctor` also checks the resources that the settings refer to: files, ports, addresses,
+    schedulers.
     """
     path = require_config(config)
     loaded = read_config(path)
@@ -71,13 +72,16 @@ def check(config: Path | None) -> int:
 @config.command()
 @subcommand_config_option
 @click.argument("keys", nargs=-1)
-@click.option("--all", "is_all", is_flag=True, help="Also keys that have their default.")
-@click.option("--json", "as_json", is_flag=True, help="One JSON object a line.")
+@click.option(
+    "--all", "is_all", is_flag=True, help="Also print keys that have their default value."
+)
+@click.option("--json", "as_json", is_flag=True, help="Print one JSON object per line.")
 def show(config: Path | None, keys: tuple[str, ...], is_all: bool, as_json: bool) -> int:
     """Print the effective settings as `key = value`, with the line that sets each.
 
-    KEYS are sections, tables or keys such as `policy` or `witness.members[0]`: only those, with
-    their defaults. Without KEYS, only what the file sets.
+    KEYS are sections, tables or keys such as `policy` or `witness.members[0]`. With KEYS, only
+    those settings are printed, including default values. Without KEYS, only the values that the
+    file sets are printed.
     """
     found = settings(config)
     for wanted in keys:

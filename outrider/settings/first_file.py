@@ -64,18 +64,28 @@ class Answers:
     "--for",
     "scheduler",
     type=click.Choice(["slurm", "kubernetes", "hosts"]),
-    help="What starts the jobs [found out].",
+    help="How jobs are started. Default: detected automatically.",
 )
-@click.option("--name", help="Name of the cluster in alerts [Slurm's, or `cluster`].")
-@click.option("--nodes", help="Nodes to watch, such as gpu[001-128] [Slurm's].")
-@click.option("--gpus", type=click.IntRange(0, 64), help="GPUs of each node [Slurm's].")
-@click.option("--witnesses", help="1, 3 or 5 machines that are not GPU nodes [this one].")
-@click.option("--alertmanager", help="Its URL, such as http://alerts:9093 [no pages].")
+@click.option(
+    "--name", help="Name of the cluster in alerts. Default: the name from Slurm, or `cluster`."
+)
+@click.option("--nodes", help="Nodes to watch, such as gpu[001-128]. Default: from Slurm.")
+@click.option(
+    "--gpus", type=click.IntRange(0, 64), help="Number of GPUs in each node. Default: from Slurm."
+)
+@click.option(
+    "--witnesses",
+    help="The 1, 3 or 5 machines that run the witnesses (not GPU nodes). Default: this machine.",
+)
+@click.option(
+    "--alertmanager",
+    help="URL of Alertmanager, such as http://alerts:9093. Default: none, so nobody is paged.",
+)
 @click.option(
     "--mode",
     type=click.Choice(["observe", "advise", "act"]),
     default="observe",
-    help="What Outrider does on a confirmed fault [observe].",
+    help="What Outrider does on a confirmed fault. Default: observe.",
 )
 @click.option(
     "--folder",
@@ -85,7 +95,7 @@ class Answers:
 @click.option(
     "--out",
     type=click.Path(dir_okay=False, path_type=Path),
-    help=f"File to write [{DEFAULT_CONFIG}, or {VALUES_FILE} for Kubernetes].",
+    help=f"File to write. Default: {DEFAULT_CONFIG}, or {VALUES_FILE} for Kubernetes.",
 )
 def init(
     scheduler: Scheduler | None,
@@ -100,7 +110,8 @@ def init(
 ) -> int:
     """Write a small configuration file for this site, with comments.
 
-    At a terminal, it asks for what it cannot find out and no option says. It never replaces a file.
+    In a terminal, it prompts for values that it cannot detect and that are not given as options. It
+    never overwrites a file.
     """
     chosen = scheduler or find_scheduler()
     path = out or Path(VALUES_FILE if chosen == "kubernetes" else DEFAULT_CONFIG)

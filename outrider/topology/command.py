@@ -64,7 +64,9 @@ _COLOURS = {
     help=f"Discovered topology; may be given several times. Formats: {_FORMATS}.",
 )
 @click.option(
-    "--gpus", type=click.IntRange(0, 64), help="GPUs of each node for which no source has a number."
+    "--gpus",
+    type=click.IntRange(0, 64),
+    help="Number of GPUs to assume for nodes whose GPU count is not in any source.",
 )
 @click.option("--node", help="Show only what this node depends on.")
 @click.option(

@@ -164,7 +164,7 @@ def _with_lost_gpus(fleet: Fleet, before: str) -> tuple[Node, ...]:
 @click.command("in-cluster", context_settings={"allow_interspersed_args": False})
 @config_option
 @click.option("--selector", default="", help="Labels of the nodes to watch; default: all nodes.")
-@click.option("--node", default="", help="Only this node: for its agent.")
+@click.option("--node", default="", help="Include only this node. Use it for the node's agent.")
 @click.option(
     "--out",
     type=click.Path(dir_okay=False, path_type=Path),
@@ -177,7 +177,8 @@ def _with_lost_gpus(fleet: Fleet, before: str) -> tuple[Node, ...]:
     type=click.FloatRange(0),
     default=10.0,
     show_default=True,
-    help="How often all nodes are listed again; between, changes are watched. 0: read them once.",
+    help="Minutes between two full listings of the nodes. In between, changes are watched. 0: "
+    "list the nodes only once.",
 )
 @click.option(
     "--enroll-token",

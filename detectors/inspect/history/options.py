@@ -11,32 +11,43 @@ F = TypeVar("F", bound=Callable[..., object])
 
 _FILE: Final = click.Path(dir_okay=False, path_type=Path)
 _OPTIONS: Final = (
-    click.option("--prometheus", metavar="URL", help="Read the series of this store, not files."),
+    click.option(
+        "--prometheus",
+        metavar="URL",
+        help="Read time series from this Prometheus-compatible server, not from files.",
+    ),
     click.option(
         "--since",
         metavar="TIME",
-        help="Begin there: 7d, or a date (default: 30 days before the end).",
+        help="Start of the period: a duration such as 7d, or a date "
+        "(default: 30 days before the end).",
     ),
-    click.option("--until", metavar="TIME", help="End there (default: now)."),
+    click.option("--until", metavar="TIME", help="End of the period (default: now)."),
     click.option(
         "--selector",
         metavar="MATCHERS",
         help='Read only the series with these labels, such as cluster="east".',
     ),
     click.option(
-        "--node-label", metavar="LABEL", help="Name the nodes by this label, if labels conflict."
+        "--node-label", metavar="LABEL", help="Take node names from this label, if labels conflict."
     ),
-    click.option("--sacct", type=_FILE, help="Saved output of sacct: show the jobs that were hit."),
-    click.option("--run-sacct", is_flag=True, help="Ask sacct itself for the jobs."),
-    click.option("--token-file", type=_FILE, help="File with the store's bearer token."),
-    click.option("--login-file", type=_FILE, help="File with user:password for the store."),
-    click.option("--ca-file", type=_FILE, help="PEM file with the store's certificate authority."),
+    click.option(
+        "--sacct", type=_FILE, help="Saved output of sacct: show the jobs that were affected."
+    ),
+    click.option("--run-sacct", is_flag=True, help="Run sacct to get the jobs."),
+    click.option("--token-file", type=_FILE, help="File with the bearer token for Prometheus."),
+    click.option("--login-file", type=_FILE, help="File with user:password for Prometheus."),
+    click.option(
+        "--ca-file",
+        type=_FILE,
+        help="PEM file with the certificate authority of Prometheus.",
+    ),
     click.option(
         "--header",
         "headers",
         metavar="NAME:VALUE",
         multiple=True,
-        help="Header for the store, such as X-Scope-OrgID:research.",
+        help="HTTP header for Prometheus, such as X-Scope-OrgID:research.",
     ),
 )
 _OF_JOBS: Final = ("sacct", "run_sacct")
