@@ -52,27 +52,47 @@ _AGENT: Final = (
         ("node",),
         {
             "outrider_agent_heartbeats_total": "Heartbeats sent.",
-            "outrider_agent_heartbeats_unsent_total": "Datagrams that the kernel refused.",
+            "outrider_agent_heartbeats_unsent_total": (
+                "Datagrams that the kernel refused to send."
+            ),
             "outrider_agent_probes_answered_total": "Probes answered.",
             "outrider_agent_datagrams_strange_total": "Datagrams received that are not probes.",
-            "outrider_agent_orders_repeated_total": "Orders received again from another witness.",
-            "outrider_agent_orders_stale_total": "Orders dropped because of an outdated fence.",
+            "outrider_agent_orders_repeated_total": (
+                "Duplicate orders (requests for an action) received from another witness."
+            ),
+            "outrider_agent_orders_stale_total": (
+                "Orders (requests for an action) dropped because their fencing token was outdated."
+            ),
             "outrider_agent_commands_total": "Commands sent to local ranks.",
             "outrider_agent_signals_dropped_total": "Signals lost: memory and disk were full.",
-            "outrider_agent_signals_shed_total": "Outdated routine signals left out of a backlog.",
-            "outrider_agent_spool_errors_total": "Failed writes of the spool.",
+            "outrider_agent_signals_shed_total": (
+                "Outdated routine signals that were dropped from a backlog."
+            ),
+            "outrider_agent_spool_errors_total": (
+                "Failed writes to the spool, the on-disk queue of signals."
+            ),
             "outrider_agent_spool_bytes": "Size of the signals on disk.",
             "outrider_agent_socket_refusals_total": "Connections refused at the local socket.",
             "outrider_agent_socket_bad_lines_total": "Invalid lines on the local socket.",
-            "outrider_agent_events_dropped_total": "Lines of local clients above the rate limit.",
+            "outrider_agent_events_dropped_total": (
+                "Lines from local clients that were dropped by the rate limit."
+            ),
             "outrider_agent_failures_total": "Callbacks of the agent that raised an exception.",
             "outrider_agent_lag_seconds": "Delay of the agent's event loop.",
-            "outrider_agent_slots": "Slots with memory on this node.",
-            "outrider_agent_copies_bytes": "Memory for copies of the state of this node's ranks.",
-            "outrider_agent_partner_copies_bytes": "Memory for copies that other nodes sent.",
-            "outrider_agent_copies_sent_bytes_total": "Size of the copies that partners took.",
-            "outrider_agent_copies_failed_total": "Copies that a partner node did not take.",
-            "outrider_agent_child_restarts_total": "Worker processes of collectors replaced.",
+            "outrider_agent_slots": "Slots for which the agent holds memory on this node.",
+            "outrider_agent_copies_bytes": (
+                "Memory used for copies of the training state of this node's ranks."
+            ),
+            "outrider_agent_partner_copies_bytes": (
+                "Memory used for copies of training state that other nodes sent."
+            ),
+            "outrider_agent_copies_sent_bytes_total": (
+                "Size of the copies of training state that partner nodes accepted."
+            ),
+            "outrider_agent_copies_failed_total": (
+                "Copies of training state that could not be sent to a partner node."
+            ),
+            "outrider_agent_child_restarts_total": "Restarts of the collectors' worker processes.",
         },
     ),
     *_rows(
@@ -89,7 +109,9 @@ _AGENT: Final = (
     *_rows(
         ("node", "collector"),
         {
-            "outrider_collector_supported": "1 if the node has the collector's source, else 0.",
+            "outrider_collector_supported": (
+                "1 if the collector's data source exists on the node, else 0."
+            ),
             "outrider_collector_duration_seconds": "Duration of the last reading.",
             "outrider_collector_errors_total": "Readings that failed.",
         },
@@ -102,11 +124,11 @@ _HOST: Final = (
         {
             "outrider_kernel_log_lines_total": "Records read from the kernel log.",
             "outrider_kernel_log_gaps_total": "Records overwritten before they were read.",
-            "outrider_kernel_log_suppressed_total": "Signals held back by the rate limit.",
+            "outrider_kernel_log_suppressed_total": "Signals suppressed by the rate limit.",
             "outrider_host_load": "Load average over one minute.",
             "outrider_host_oom_kills_total": "Processes killed for lack of memory since boot.",
             "outrider_host_clock_synchronized": "1 if the kernel reports a synchronized clock.",
-            "outrider_host_clock_steps_total": "Steps of the wall clock.",
+            "outrider_host_clock_steps_total": "Sudden jumps of the wall clock.",
             "outrider_host_clock_error_seconds": "Largest clock error by the kernel's estimate.",
             "outrider_host_boot_seconds": "Time since boot.",
         },
@@ -151,7 +173,9 @@ _HOST: Final = (
     *_rows(
         ("node", "device"),
         {
-            "outrider_host_nvme_wear_ratio": "Used share of an NVMe disk's life.",
+            "outrider_host_nvme_wear_ratio": (
+                "Fraction of an NVMe disk's rated endurance that has been used."
+            ),
             "outrider_host_nvme_critical": "Critical warning bits of an NVMe disk; 0: none.",
         },
     ),
@@ -175,7 +199,11 @@ _PORTS: Final = (
     ),
     *_rows(
         (*_PORT, "counter"),
-        {"outrider_port_events_total": "Counters of the port, by the kernel's names."},
+        {
+            "outrider_port_events_total": (
+                "Port counters, labelled with the names that the kernel uses."
+            )
+        },
     ),
     *_rows(
         ("node", "nic"),
@@ -183,11 +211,15 @@ _PORTS: Final = (
     ),
     *_rows(
         (*_PORT, "mode"),
-        {"outrider_port_fec_mode": "1 for the error correction in use, or `unsupported`."},
+        {
+            "outrider_port_fec_mode": (
+                "1 for the forward error correction (FEC) mode in use, or for `unsupported`."
+            )
+        },
     ),
     *_rows(
         (*_PORT, "lane", "kind"),
-        {"outrider_port_fec_events_total": "Error correction by lane."},
+        {"outrider_port_fec_events_total": "Forward error correction (FEC) events by lane."},
     ),
     *_rows(
         ("node",),
@@ -203,7 +235,11 @@ _PORTS: Final = (
     ),
     *_rows(
         (*_PORT, "kind", "vendor", "part", "serial"),
-        {"outrider_module_info": "The module in the port."},
+        {
+            "outrider_module_info": (
+                "Kind, vendor, part number and serial number of the port's transceiver or cable."
+            )
+        },
     ),
     *_rows(
         (*_PORT, "lane"),
@@ -229,8 +265,8 @@ _GPUS: Final = (
         {
             "outrider_gpus": "GPUs that the driver shows.",
             "outrider_gpus_expected": "GPUs that the node should have.",
-            "outrider_dcgm_gpus": "GPUs on the page of dcgm-exporter.",
-            "outrider_dcgm_series": "Series on the page of dcgm-exporter.",
+            "outrider_dcgm_gpus": "GPUs found in the scrape of dcgm-exporter.",
+            "outrider_dcgm_series": "Series found in the scrape of dcgm-exporter.",
         },
     ),
     *_rows(
@@ -259,7 +295,7 @@ _GPUS: Final = (
     ),
     *_rows(
         (*_GPU, "reason"),
-        {"outrider_gpu_throttled": "1 while the reason limits the clock."},
+        {"outrider_gpu_throttled": "1 while the GPU's clock is throttled for this reason."},
     ),
     *_rows(
         (*_GPU, "kind", "where"),
@@ -271,7 +307,9 @@ _GPUS: Final = (
     *_rows(
         (*_GPU, "kind"),
         {
-            "outrider_gpu_remapped_rows": "Rows: corrected, uncorrected; pending, failed.",
+            "outrider_gpu_remapped_rows": (
+                "Remapped memory rows by kind: corrected, uncorrected, pending, failed."
+            ),
             "outrider_gpu_retired_pages": "Retired memory pages: single_bit, double_bit.",
             "outrider_gpu_nvlink_errors_total": "NVLink errors: replay, recovery, crc, down.",
         },
@@ -284,7 +322,7 @@ _JOBS: Final = (
         {
             "outrider_rank_log_lines_total": "Lines read from logs of ranks and trainers.",
             "outrider_rank_log_files": "Log files that are followed.",
-            "outrider_rank_log_suppressed_total": "Log signals held back by the rate limit.",
+            "outrider_rank_log_suppressed_total": "Log signals suppressed by the rate limit.",
         },
     ),
     *_rows(
@@ -299,15 +337,15 @@ _JOBS: Final = (
             "outrider_job_learning_rate": "Learning rate of the last step.",
             "outrider_job_reference_loss": "Loss of the job's reference run at the last step.",
             "outrider_job_unchanged_updates": (
-                "Updates since a parameter of a local rank was seen to change."
+                "Optimizer updates since a parameter of a local rank was last observed to change."
             ),
             "outrider_job_tokens_per_second": (
                 "Tokens of the last step divided by its time, sum of local ranks."
             ),
             "outrider_job_snapshot_step": "Step of the newest committed snapshot.",
             "outrider_job_overhead_ratio": (
-                "Share of the recent time that the SDK's threads and copies cost; highest of local "
-                "ranks."
+                "Fraction of recent time spent on the SDK's threads and on copying training "
+                "state; maximum over local ranks."
             ),
         },
     ),
@@ -315,8 +353,8 @@ _JOBS: Final = (
         (*_JOB, "lost"),
         {
             "outrider_job_steps_at_risk": (
-                "Finished steps that the loss of a `rank` or of the `node` would cost now; highest "
-                "of local ranks."
+                "Finished steps that would have to be repeated if a `rank` or the `node` failed "
+                "now; maximum over local ranks."
             )
         },
     ),
@@ -329,15 +367,21 @@ _JOBS: Final = (
     ),
     *_rows(
         (*_JOB, "outcome"),
-        {"outrider_job_exits_total": "Exits of ranks: good, bad, unknown."},
+        {
+            "outrider_job_exits_total": (
+                "Exits of ranks by outcome: good (status 0), bad (another status), unknown."
+            )
+        },
     ),
     *_rows(
         (*_JOB, "part"),
         {
             "outrider_job_step_seconds": (
-                "Last step of the slowest rank: step, data, compute, wait."
+                "Duration of the slowest rank's last step, by part: step, data, compute, wait."
             ),
-            "outrider_job_snapshot_seconds": "Latest snapshot: copy, write, verify, load.",
+            "outrider_job_snapshot_seconds": (
+                "Duration of the latest snapshot, by part: copy, write, verify, load."
+            ),
         },
     ),
     *_rows(
@@ -383,7 +427,9 @@ _ALL: Final[tuple[Metric, ...]] = (
         type="gauge",
         component="every",
         labels=("listener",),
-        help="Earliest expiry of the listener's TLS certificate and the authorities in its file.",
+        help=(
+            "Earliest expiry of the listener's TLS certificate and the CA certificates in its file."
+        ),
     ),
     Metric(
         name="outrider_tls_reload_failures_total",
@@ -426,14 +472,20 @@ _ALL: Final[tuple[Metric, ...]] = (
         type="counter",
         component="witness",
         labels=("reason",),
-        help="Actions refused by mode, limit or brake, by reason code.",
+        help=(
+            "Actions refused because of the operating mode, a rate limit or a circuit breaker, by "
+            "reason code."
+        ),
     ),
     Metric(
         name="outrider_replay_verdicts_total",
         type="counter",
         component="witness",
         labels=("cause", "sure"),
-        help="Verdicts of replays after a spoiled loss: hardware or data; sure is true or false.",
+        help=(
+            "Results of rerunning steps after a NaN or a loss spike, by cause (hardware or data) "
+            "and by whether the result is certain (`sure`: true or false)."
+        ),
     ),
     Metric(
         name="outrider_votes_total",
@@ -482,7 +534,7 @@ _ALL: Final[tuple[Metric, ...]] = (
         component="witness",
         labels=("result",),
         help=(
-            "Nodes that the site tests while they are idle, by their newest test: due, running, "
+            "Nodes that are tested while idle, by the state of their latest test: due, running, "
             "passed, failed, unknown."
         ),
     ),
@@ -490,28 +542,31 @@ _ALL: Final[tuple[Metric, ...]] = (
         name="outrider_spares_free",
         type="gauge",
         component="witness",
-        help="Spare nodes that are unused, well and heard.",
+        help="Spare nodes that are unused, healthy and sending heartbeats.",
     ),
     Metric(
         name="outrider_heartbeat_age_seconds",
         type="gauge",
         component="witness",
         labels=("node",),
-        help="Age of a node's newest heartbeat at the leader; of the 2,000 oldest at most.",
+        help=(
+            "Age of the latest heartbeat that the leader received from a node. Exported for at "
+            "most 2,000 nodes, those with the oldest heartbeats."
+        ),
     ),
     Metric(
         name="outrider_training_gpus",
         type="gauge",
         component="witness",
         labels=("state",),
-        help="GPUs of jobs that run (running), and of jobs that stand or restart (idle).",
+        help="GPUs of running jobs (running), and of jobs that are down or restarting (idle).",
     ),
     Metric(
         name="outrider_training_goodput_ratio",
         type="gauge",
         component="witness",
         labels=("job",),
-        help="Share of a job's GPU time since its start that went into new steps.",
+        help="Fraction of a job's GPU time since its start that was spent on new training steps.",
     ),
     Metric(
         name="outrider_training_collective_timeouts_total",
@@ -543,20 +598,29 @@ _ALL: Final[tuple[Metric, ...]] = (
         name="outrider_witness_signals_kept",
         type="gauge",
         component="witness",
-        help="Acknowledged events on disk for a restart of this witness; at most 100,000.",
+        help=(
+            "Acknowledged events kept on disk so that this witness can reload them after a "
+            "restart; at most 100,000."
+        ),
     ),
     Metric(
         name="outrider_witness_signals_shed_total",
         type="counter",
         component="witness",
-        help="Steps and readings that gave way to newer ones because this witness was overloaded.",
+        help=(
+            "Step reports and readings dropped in favour of newer ones because this witness was "
+            "overloaded."
+        ),
     ),
     Metric(
         name="outrider_brake",
         type="gauge",
         component="witness",
         labels=("brake",),
-        help="1 while all actions are on hold: mass, blind, paused.",
+        help=(
+            "1 while all actions are suspended, by reason: mass (mass failure), blind (too little "
+            "monitoring data), paused (by an operator)."
+        ),
     ),
     Metric(
         name="outrider_detection_seconds",
@@ -610,7 +674,10 @@ _ALL: Final[tuple[Metric, ...]] = (
         type="gauge",
         component="agent",
         labels=("collector",),
-        help="1 if the collector's last reading succeeded; absent if the node lacks its source.",
+        help=(
+            "1 if the collector's last reading succeeded; absent if its data source does not exist "
+            "on the node."
+        ),
     ),
     Metric(
         name="outrider_collector_age_seconds",

@@ -67,13 +67,14 @@ def _more(selector: str) -> str:
 _NUMBERS: Final = (
     Number(
         "Without an agent, no fault seen",
-        "Nodes whose exporters a witness reads. Lost nodes, kernel messages and jobs are not seen "
-        "there, so they do not count as healthy.",
+        "Nodes that are monitored only through their exporters. Exporters do not reveal node "
+        "loss, kernel messages or jobs, so these nodes do not count as healthy.",
         _nodes("agentless"),
     ),
     Number(
         "Not seen",
-        "Nodes without an agent whose series are missing, or cannot be read or judged.",
+        "Nodes without an agent whose exporter metrics are missing, or cannot be read or "
+        "evaluated.",
         _nodes("unknown"),
         ((None, GREEN), (1, AMBER)),
     ),
@@ -87,8 +88,8 @@ _NUMBERS: Final = (
 _GPUS: Final = (
     Chart(
         "Last Xid",
-        "The gauge keeps its code until the exporter starts again, and may have no series before "
-        "the first one. Meaning: `outrider explain xid N`.",
+        "The last Xid code is shown until the exporter restarts. There may be no series before "
+        "the first Xid. To look up a code, run `outrider explain xid N`.",
         _per_gpu(_gpu("XID_ERRORS")),
         "none",
     ),

@@ -35,8 +35,13 @@ def _gpus(state: str) -> str:
 
 
 _TRAINING: Final = (
-    Number("GPUs in running jobs", "As in `outrider status`.", _gpus("running"), ((None, GREEN),)),
-    Number("GPUs idle", "GPUs of jobs that stand or restart.", _gpus("idle"), ZERO_EXPECTED),
+    Number(
+        "GPUs in running jobs",
+        "GPUs of running jobs, as shown by `outrider status`.",
+        _gpus("running"),
+        ((None, GREEN),),
+    ),
+    Number("GPUs idle", "GPUs of jobs that are down or restarting.", _gpus("idle"), ZERO_EXPECTED),
     Number(
         "Nodes without an agent",
         "Their exporters show no fault, and nothing else is known. See the dashboard Exporters.",
@@ -45,7 +50,8 @@ _TRAINING: Final = (
 )
 _HEARTBEATS: Final = Chart(
     "Oldest heartbeats",
-    "Age of the newest heartbeat at the leading witness, of the five nodes with the oldest.",
+    "Time since the leading witness last received a heartbeat, for the five nodes where it is "
+    "longest.",
     {"{{node}}": f"topk(5, min by (node) (outrider_heartbeat_age_seconds{{{SITE}}}))"},
     "s",
 )
@@ -64,13 +70,14 @@ _NUMBERS: Final = (
     ),
     Number(
         "Nodes lost",
-        "Nodes whose confirmed fault ends their work, as in the console.",
+        "Nodes that cannot run jobs because of a confirmed fault, as shown in the console.",
         _nodes("lost"),
         ZERO_EXPECTED,
     ),
     Number(
         "Spares free",
-        "Spares that are unused, well and heard. With none, a job waits after a node loss.",
+        "Spare nodes that are unused, healthy and sending heartbeats. If there are none, a job "
+        "that loses a node has to wait.",
         f"sum(max by (site) (outrider_spares_free{{{SITE}}}))",
         NOT_ZERO,
     ),
@@ -182,7 +189,8 @@ def _places(dashboard: Board) -> None:
     dashboard.row("By rack and switch")
     reports = f"bottomk(20, rack:up:sum{{{SITE}}} / rack:up:count{{{SITE}}})"
     about = (
-        "Racks with the smallest share of reachable agents. A whole rack down suggests its power."
+        "Racks with the smallest share of reachable agents. If a whole rack is down, check its "
+        "power."
     )
     dashboard.add(
         bar_gauge(
@@ -239,7 +247,8 @@ def _offenders(dashboard: Board) -> None:
         8,
         Chart(
             "Tests of idle nodes",
-            "Nodes by their newest test. All are 0 without `[policy] node_check_seconds`.",
+            "Nodes by the state of their latest test. All values are 0 unless `[policy] "
+            "node_check_seconds` is set.",
             {"{{result}}": tested},
             stacked=True,
         ),
@@ -269,12 +278,12 @@ def _coverage(dashboard: Board) -> None:
     )
     oldest = f"max by (collector) (collector:outrider_collector_age_seconds:max{{{SITE}}})"
     about = (
-        "For each collector: nodes that have its source, nodes where it works, oldest reading. "
-        "Without readings, the state is unknown, not healthy."
+        "For each collector: the nodes that have its data source, the nodes where it works, and "
+        "its oldest reading. Without readings, the state is unknown, not healthy."
     )
     dashboard.add(table_panel("Collectors", about, (_SUPPORTED, _WORKING, oldest), columns), 12, 10)
     share = {"{{collector}}": f"{_WORKING} / {_SUPPORTED}"}
-    about = "Share of the nodes that have its source."
+    about = "Nodes where the collector works, as a share of the nodes that have its data source."
     dashboard.charts(
         12,
         10,

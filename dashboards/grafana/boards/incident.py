@@ -41,22 +41,23 @@ _TIMELINE: Final = (
     ),
     Chart(
         "Refused actions",
-        "Actions that the mode, a limit or a hold refused, by reason.",
+        "Actions refused because of the operating mode, a rate limit or a suspension of all "
+        "actions, by reason.",
         {"{{reason}}": f"sum by (reason) ({event_increase(_REFUSALS, _STEP)})"},
         points=True,
     ),
 )
 _REPLAYS: Final = Chart(
     "Verdicts by replay",
-    "What steps with a NaN or a lasting spike showed when they ran again: hardware (`gpu.sdc`) or "
-    "data (`job.bad_batch`), and whether that is sure.",
+    "Results of rerunning steps that had a NaN or a lasting loss spike: whether the cause is "
+    "hardware (`gpu.sdc`) or data (`job.bad_batch`), and whether the result is certain.",
     {"{{cause}}, sure: {{sure}}": f"sum by (cause, sure) ({event_increase(_VERDICTS, _STEP)})"},
     points=True,
 )
 _EVIDENCE: Final = (
     Chart(
         "Signals by kind",
-        "Signals a second. All witnesses receive the same ones, so the highest rate is shown.",
+        "Signals per second. All witnesses receive the same signals, so the highest rate is shown.",
         {
             "{{kind}}": (
                 "max by (kind) (sum by (instance, kind) "

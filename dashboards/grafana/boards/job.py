@@ -56,8 +56,9 @@ _NUMBERS: Final = (
         4,
         Number(
             "Goodput (ETTR)",
-            "Share of the job's GPU time since its start that went into new steps, as in "
-            "`outrider status` and the console. It does not depend on the dashboard's range.",
+            "Share of the job's GPU time since its start that was spent on new training steps, as "
+            "in `outrider status` and the console. It does not depend on the dashboard's time "
+            "range.",
             f"min(outrider_training_goodput_ratio{{{_JOB}}})",
             ((None, RED), (0.8, AMBER), (0.95, GREEN)),
             "percentunit",
@@ -98,13 +99,13 @@ _TRAINING: Final = (
     ),
     Chart(
         "Steps",
-        "Drops at a restart to the step of the snapshot.",
+        "The job's current step. At a restart, it drops to the step of the snapshot.",
         {"step": _STEP, "newest snapshot": _SNAPSHOT},
         minimum=None,
     ),
     Chart(
         "Tokens per second",
-        "Of all ranks, over the last steps.",
+        "Total throughput of all ranks over the last steps.",
         {"{{job}}": f"job:outrider_job_tokens_per_second:sum{{{_JOB}}}"},
     ),
 )
@@ -126,13 +127,15 @@ _OPTIMIZER: Final = (
 _FINDINGS: Final = (
     Chart(
         "Updates without a change",
-        "Updates since any parameter was seen to change. At eight, the job is paged as stagnant.",
+        "Optimizer updates since any parameter was last observed to change. At eight, operators "
+        "are paged because the model is not learning.",
         {"updates": f"job:outrider_job_unchanged_updates:min{{{_JOB}}}"},
     ),
     Chart(
         "Findings about the training",
-        "Open incidents about loss and pace. `watch` is only shown: a trend alone, a spike that "
-        "is healing, an uneven layout.",
+        "Open incidents about the loss and the step time. Those with the response `watch` page "
+        "nobody: a flat trend without other evidence, a loss that is recovering from a spike, or "
+        "unbalanced pipeline stages.",
         {
             "{{fault}} {{response}}": "max by (fault, response) (outrider_job_incident_open"
             f'{{{_JOB},fault=~"job.(loss_.*|straggler|dataloader_stall)"}})'
@@ -143,7 +146,8 @@ _FINDINGS: Final = (
 _STALLS: Final = (
     Chart(
         "NCCL time-outs",
-        "Reported by the job's ranks so far, by node. Most are of ranks that waited for another.",
+        "Time-outs that the job's ranks have reported so far, by node. Most come from ranks that "
+        "were waiting for another rank.",
         {"{{node}}": f"topk(15, max by (node) ({_TIMEOUTS}))"},
     ),
     Chart(
@@ -206,7 +210,7 @@ def board() -> Board:
     )
     dashboard.row("Where the time goes")
     dashboard.charts(8, 8, *_TIME)
-    about = "Rank time outside of training. `outrider report` has it by fault."
+    about = "Time that ranks spent outside of training. `outrider report` breaks it down by fault."
     columns = (Column("phase", "phase"), Column("Value #A", "rank time", "s"))
     dashboard.add(table_panel("Lost time by phase", about, (_LOST,), columns), 8, 8)
     _ranks(dashboard)

@@ -102,8 +102,8 @@ _MODULE_CHARTS: Final = (
     ),
     Chart(
         "Light received",
-        "The 20 weakest lanes; -40 dBm is dark. One lane: a fibre, or the remote laser. All "
-        "lanes: the cable.",
+        "The 20 weakest lanes; -40 dBm means no light. If one lane is weak, suspect a fibre or "
+        "the remote laser. If all lanes are weak, suspect the cable.",
         {_LANE: f"bottomk(20, {_dbm('module_receive_power_watts')})"},
         "dBm",
         low=True,
@@ -111,7 +111,7 @@ _MODULE_CHARTS: Final = (
     ),
     Chart(
         "Light sent",
-        "The 20 weakest lanes; -40 dBm is dark.",
+        "The 20 weakest lanes; -40 dBm means no light.",
         {_LANE: f"bottomk(20, {_dbm('module_transmit_power_watts')})"},
         "dBm",
         low=True,
@@ -119,8 +119,8 @@ _MODULE_CHARTS: Final = (
     ),
     Chart(
         "Laser bias",
-        "The 20 lanes with the highest current. Rising current without more light: the laser "
-        "wears out.",
+        "The 20 lanes with the highest current. If the current rises but the light output does "
+        "not, the laser is wearing out.",
         {_LANE: f"topk(20, {_of('module_laser_bias_amperes')})"},
         "amp",
     ),
@@ -143,14 +143,15 @@ _MODULE_CHARTS: Final = (
     ),
     Chart(
         "Corrected blocks",
-        "The 20 highest ports. Normal on fast links; check a port far above its peers.",
+        "The 20 ports with the most corrected blocks. Corrections are normal on fast links; check "
+        "a port that has far more than its peers.",
         {_PORT: _blocks("corrected")},
         "cps",
     ),
     Chart(
         "Corrected blocks by lane",
-        "The 20 highest lanes, if the driver reports them. One lane: laser or fibre. All: the "
-        "cable.",
+        "The 20 lanes with the most corrected blocks, if the driver reports them. If one lane is "
+        "high, suspect its laser or fibre. If all lanes are high, suspect the cable.",
         {_LANE: f"topk(20, sum by (node, nic, port, lane) (rate({_BY_LANE}[$__rate_interval])))"},
         "cps",
     ),
@@ -185,8 +186,8 @@ def _add_modules(dashboard: Board) -> None:
         f"({_JOINED}) {mode}"
     )
     about = (
-        "Installed modules. Mode `none` on a fast link is a misconfiguration; `unsupported`: not "
-        "reported."
+        "Installed modules. The error correction mode `none` on a fast link is a "
+        "misconfiguration; `unsupported` means that the mode is not reported."
     )
     dashboard.add(
         _module_table(
@@ -240,8 +241,8 @@ _LEAF_CHARTS: Final = (
 _PORT_CHARTS: Final = (
     Chart(
         "Port rate",
-        "The 20 slowest ports of the selected nodes. A step down: the link renegotiated a lower "
-        "rate.",
+        "The 20 slowest ports of the selected nodes. A drop means that the link renegotiated a "
+        "lower rate.",
         {
             "{{node}} {{nic}} {{port}}": (
                 f"bottomk(20, outrider_port_rate_bytes_per_second{{{_NODE}}})"
@@ -283,8 +284,8 @@ def board() -> Board:
     dashboard.row("By leaf")
     dashboard.numbers(4, *_NUMBERS)
     about = (
-        "Many ports down at one leaf: the leaf is faulty. One port down at many leaves: the ports "
-        "are."
+        "If many ports are down at one leaf switch, the switch is faulty. If single ports are "
+        "down at many leaf switches, those ports are faulty."
     )
     down = f"switch:outrider_port_up:count{{{_LEAF}}} - switch:outrider_port_up:sum{{{_LEAF}}}"
     columns = (

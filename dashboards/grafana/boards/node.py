@@ -75,7 +75,8 @@ _NUMBERS: Final = (
     ),
     Number(
         "Failing collectors",
-        "The state of what they read is unknown.",
+        "Collectors whose last reading failed. The state of the components that they monitor is "
+        "unknown.",
         f"count({_of('collector_success')} == 0) or vector(0)",
         ZERO_EXPECTED,
     ),
@@ -103,12 +104,13 @@ _ERRORS: Final = (
     ),
     Chart(
         "NVLink errors",
-        "Replays are harmless. Growing recoveries or CRC errors: a faulty link.",
+        "Replays are harmless. A growing number of recoveries or CRC errors indicates a faulty "
+        "link.",
         {"gpu {{gpu}} {{kind}}": f"sum by (gpu, kind) ({_more('gpu_nvlink_errors_total')})"},
     ),
     Chart(
         "PCIe replays",
-        "Retransmitted packets. Steady growth: a faulty slot, riser or card.",
+        "Retransmitted packets. Steady growth indicates a faulty slot, riser or card.",
         {"gpu {{gpu}}": f"sum by (gpu) ({_more('gpu_pcie_replays_total')})"},
     ),
     Chart(
@@ -188,7 +190,8 @@ _HOST: Final = (
     ),
     Chart(
         "Rank processes",
-        "Local ranks by process state. `disk` for long: hung storage or a hung driver.",
+        "Local ranks by process state. A process that stays in the state `disk` indicates hung "
+        "storage or a hung driver.",
         {"{{state}}": f"sum by (state) ({_of('rank_processes')})"},
     ),
     Chart(

@@ -30,7 +30,8 @@ _NUMBERS: Final = (
     ),
     Number(
         "Leaders",
-        "Should be one for each cluster. With none, no incident is confirmed and no action taken.",
+        "Each cluster should have one leader. Without a leader, no incident is confirmed and no "
+        "action is taken.",
         f"sum(outrider_witness_leader{{{SITE}}})",
         ((None, RED), (1, GREEN), (2, AMBER)),
     ),
@@ -64,7 +65,8 @@ _WITNESSES: Final = (
     ),
     Chart(
         "Heartbeats",
-        "Received a second by each witness. Forged or replayed ones: a wrong key, or an attack.",
+        "Heartbeats that each witness receives per second. Forged or replayed heartbeats indicate "
+        "a wrong key or an attack.",
         {
             "{{witness}} {{result}}": (
                 f"sum by (witness, result) (rate(outrider_heartbeats_total{{{SITE}}}[{_STEP}]))"
@@ -74,7 +76,7 @@ _WITNESSES: Final = (
     ),
     Chart(
         "Signals",
-        "Received a second by each witness.",
+        "Signals that each witness receives per second.",
         {"{{witness}}": f"sum by (witness) (rate(outrider_signals_total{{{SITE}}}[{_STEP}]))"},
         "cps",
     ),
@@ -114,7 +116,8 @@ _DELIVERY: Final = (
 _AGENTS: Final = (
     Chart(
         "Failures inside agents",
-        "Callbacks that raised, collectors that failed, child processes that were replaced.",
+        "Callbacks that raised an exception, collectors that failed, and child processes that "
+        "were restarted.",
         {
             "callbacks": f"sum(site:outrider_agent_failures:rate5m{{{SITE}}})",
             "collectors": f"sum(site:outrider_collector_errors:rate5m{{{SITE}}})",

@@ -29,13 +29,13 @@ _SINCE: Final = f"clamp_min({_STEP} - {_NEWEST}, 0)"
 _COUNTS: Final[tuple[tuple[str, str, str, Steps], ...]] = (
     (
         "Failed in an hour",
-        "Reports by ranks of failed snapshots.",
+        "Failed snapshots, counted once for each rank that reports them.",
         'state="failed"',
         ZERO_EXPECTED,
     ),
     (
         "Committed in an hour",
-        "Reports by ranks of complete snapshots.",
+        "Complete snapshots, counted once for each rank that reports them.",
         'state="committed"',
         ((None, AMBER), (1, GREEN)),
     ),
@@ -54,7 +54,7 @@ _COUNTS: Final[tuple[tuple[str, str, str, Steps], ...]] = (
 )
 _AGE: Final = Chart(
     "Steps since the newest snapshot",
-    "Drops to zero at each snapshot. A line that only rises: the job takes no snapshots.",
+    "Drops to zero at each snapshot. If a line only rises, the job is not taking snapshots.",
     {"{{job}}": _SINCE},
 )
 _PROGRESS: Final = (

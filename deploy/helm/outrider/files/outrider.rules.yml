@@ -164,7 +164,7 @@ groups:
           cluster: "cluster"
           source: "rules"
         annotations:
-          summary: "The GPU had an uncorrectable memory error that ends the process it hits.{{ range $k, $v := $labels }}{{ if eq $k \"node\" }} node {{ $v }}{{ end }}{{ if eq $k \"gpu\" }} gpu {{ $v }}{{ end }}{{ if eq $k \"nic\" }} nic {{ $v }}{{ end }}{{ if eq $k \"switch\" }} switch {{ $v }}{{ end }}{{ if eq $k \"job\" }} job {{ $v }}{{ end }}{{ end }}"
+          summary: "The GPU had an uncorrectable memory error that terminates the affected process.{{ range $k, $v := $labels }}{{ if eq $k \"node\" }} node {{ $v }}{{ end }}{{ if eq $k \"gpu\" }} gpu {{ $v }}{{ end }}{{ if eq $k \"nic\" }} nic {{ $v }}{{ end }}{{ if eq $k \"switch\" }} switch {{ $v }}{{ end }}{{ if eq $k \"job\" }} job {{ $v }}{{ end }}{{ end }}"
           description: "Outrider confirmed gpu.ecc_contained. Repair: reset_gpu. Response, evidence and actions: `outrider incidents`."
           runbook: "outrider explain gpu.ecc_contained"
       - alert: "OutriderGpuEccCorrected"
@@ -430,7 +430,7 @@ groups:
           cluster: "cluster"
           source: "rules"
         annotations:
-          summary: "A job kept failing on one node, and trains without it.{{ range $k, $v := $labels }}{{ if eq $k \"node\" }} node {{ $v }}{{ end }}{{ if eq $k \"gpu\" }} gpu {{ $v }}{{ end }}{{ if eq $k \"nic\" }} nic {{ $v }}{{ end }}{{ if eq $k \"switch\" }} switch {{ $v }}{{ end }}{{ if eq $k \"job\" }} job {{ $v }}{{ end }}{{ end }}"
+          summary: "A job failed repeatedly on one node and now runs normally without that node.{{ range $k, $v := $labels }}{{ if eq $k \"node\" }} node {{ $v }}{{ end }}{{ if eq $k \"gpu\" }} gpu {{ $v }}{{ end }}{{ if eq $k \"nic\" }} nic {{ $v }}{{ end }}{{ if eq $k \"switch\" }} switch {{ $v }}{{ end }}{{ if eq $k \"job\" }} job {{ $v }}{{ end }}{{ end }}"
           description: "Outrider confirmed node.repeated_failures. Repair: investigate. Response, evidence and actions: `outrider incidents`."
           runbook: "outrider explain node.repeated_failures"
       - alert: "OutriderAgentLost"
@@ -640,7 +640,7 @@ groups:
           cluster: "cluster"
           source: "rules"
         annotations:
-          summary: "A job stands, and nothing brings it back.{{ range $k, $v := $labels }}{{ if eq $k \"node\" }} node {{ $v }}{{ end }}{{ if eq $k \"gpu\" }} gpu {{ $v }}{{ end }}{{ if eq $k \"nic\" }} nic {{ $v }}{{ end }}{{ if eq $k \"switch\" }} switch {{ $v }}{{ end }}{{ if eq $k \"job\" }} job {{ $v }}{{ end }}{{ end }}"
+          summary: "A job is down and is not being restarted automatically.{{ range $k, $v := $labels }}{{ if eq $k \"node\" }} node {{ $v }}{{ end }}{{ if eq $k \"gpu\" }} gpu {{ $v }}{{ end }}{{ if eq $k \"nic\" }} nic {{ $v }}{{ end }}{{ if eq $k \"switch\" }} switch {{ $v }}{{ end }}{{ if eq $k \"job\" }} job {{ $v }}{{ end }}{{ end }}"
           description: "Outrider confirmed job.standing. Repair: investigate. Response, evidence and actions: `outrider incidents`."
           runbook: "outrider explain job.standing"
       - alert: "OutriderJobDesync"
@@ -668,7 +668,7 @@ groups:
           cluster: "cluster"
           source: "rules"
         annotations:
-          summary: "A rank is always slower than its equals, or the whole job has slowed down.{{ range $k, $v := $labels }}{{ if eq $k \"node\" }} node {{ $v }}{{ end }}{{ if eq $k \"gpu\" }} gpu {{ $v }}{{ end }}{{ if eq $k \"nic\" }} nic {{ $v }}{{ end }}{{ if eq $k \"switch\" }} switch {{ $v }}{{ end }}{{ if eq $k \"job\" }} job {{ $v }}{{ end }}{{ end }}"
+          summary: "A rank is consistently slower than its peers, or the whole job has slowed down.{{ range $k, $v := $labels }}{{ if eq $k \"node\" }} node {{ $v }}{{ end }}{{ if eq $k \"gpu\" }} gpu {{ $v }}{{ end }}{{ if eq $k \"nic\" }} nic {{ $v }}{{ end }}{{ if eq $k \"switch\" }} switch {{ $v }}{{ end }}{{ if eq $k \"job\" }} job {{ $v }}{{ end }}{{ end }}"
           description: "Outrider confirmed job.straggler. Repair: investigate. Response, evidence and actions: `outrider incidents`."
           runbook: "outrider explain job.straggler"
       - alert: "OutriderJobOom"
@@ -738,7 +738,7 @@ groups:
           cluster: "cluster"
           source: "rules"
         annotations:
-          summary: "A step spoils the loss again in its replay: the data or the program is the cause.{{ range $k, $v := $labels }}{{ if eq $k \"node\" }} node {{ $v }}{{ end }}{{ if eq $k \"gpu\" }} gpu {{ $v }}{{ end }}{{ if eq $k \"nic\" }} nic {{ $v }}{{ end }}{{ if eq $k \"switch\" }} switch {{ $v }}{{ end }}{{ if eq $k \"job\" }} job {{ $v }}{{ end }}{{ end }}"
+          summary: "A step produced a bad loss again when it was rerun: the cause is the data or the program.{{ range $k, $v := $labels }}{{ if eq $k \"node\" }} node {{ $v }}{{ end }}{{ if eq $k \"gpu\" }} gpu {{ $v }}{{ end }}{{ if eq $k \"nic\" }} nic {{ $v }}{{ end }}{{ if eq $k \"switch\" }} switch {{ $v }}{{ end }}{{ if eq $k \"job\" }} job {{ $v }}{{ end }}{{ end }}"
           description: "Outrider confirmed job.bad_batch. Repair: fix_app. Response, evidence and actions: `outrider incidents`."
           runbook: "outrider explain job.bad_batch"
       - alert: "OutriderJobLossStagnant"
@@ -752,7 +752,7 @@ groups:
           cluster: "cluster"
           source: "rules"
         annotations:
-          summary: "The job makes steps, but the model does not learn.{{ range $k, $v := $labels }}{{ if eq $k \"node\" }} node {{ $v }}{{ end }}{{ if eq $k \"gpu\" }} gpu {{ $v }}{{ end }}{{ if eq $k \"nic\" }} nic {{ $v }}{{ end }}{{ if eq $k \"switch\" }} switch {{ $v }}{{ end }}{{ if eq $k \"job\" }} job {{ $v }}{{ end }}{{ end }}"
+          summary: "The job completes steps, but the model does not learn.{{ range $k, $v := $labels }}{{ if eq $k \"node\" }} node {{ $v }}{{ end }}{{ if eq $k \"gpu\" }} gpu {{ $v }}{{ end }}{{ if eq $k \"nic\" }} nic {{ $v }}{{ end }}{{ if eq $k \"switch\" }} switch {{ $v }}{{ end }}{{ if eq $k \"job\" }} job {{ $v }}{{ end }}{{ end }}"
           description: "Outrider confirmed job.loss_stagnant. Repair: fix_app. Response, evidence and actions: `outrider incidents`."
           runbook: "outrider explain job.loss_stagnant"
       - alert: "OutriderJobDataloaderStall"
