@@ -186,7 +186,7 @@ class SlurmScheduler:
             if done.status == "already" and "PENDING" in job.states:
                 await self._watch_start(job, order, [])
             return done
-        if _is_elsewhere(job, order) and not self._was_restarted_as(order_job(order), job):
+        if _is_elsewhere(job, order) and not self._has_run_there(job, order):
             reason = f"job {job.job_id} has none of the nodes on which {order.job} ran"
             if job.states & RUNNING and job.restarts >= (order.attempt or 1):
                 return Done(status="old_attempt", note=reason)  # Slurm has moved it by itself
@@ -201,13 +201,19 @@ class SlurmScheduler:
         finally:
             self._under_way.remove(entry)
 
-    def _was_restarted_as(self, name: str, job: SlurmJob) -> bool:
-        """Return whether an earlier order for this name has placed the job."""
+    def _has_run_there(self, job: SlurmJob, order: Data) -> bool:
+        """Return whether the rank map ties a job to an order whose nodes it no longer has.
+
+        Either an earlier order has placed the job, or it had one of these nodes at a drain:
+        Slurm removes a node that is down from the allocation of a job with `--no-kill`.
+        """
         try:
-            saved = read_map(self._folder, name)
+            saved = read_map(self._folder, order_job(order))
         except DamagedError:
             return False
-        return saved is not None and saved.fence > 0 and saved.launch == str(job.job_id)
+        if saved is None or saved.launch != str(job.job_id):
+            return False
+        return saved.fence > 0 or not set(saved.nodes).isdisjoint(nodes_before(order))
 
     async def _requeue(self, job: SlurmJob, order: Data) -> Done:
         if job.states & SUSPENDED:
