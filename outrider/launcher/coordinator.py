@@ -179,7 +179,7 @@ class Coordinator:
         self._stop_cause: Failure | None = None
         self._writing_t = -math.inf  # when a launcher last reported a rank that writes
         self._held_t = -math.inf  # when one last reported that the site waits with the restart
-        #: Nodes with ranks of the running attempt that the site has taken out of service.
+        #: Nodes with ranks of the running attempt that the site has quarantined of service.
         self._taken_out: set[str] = set()
         #: Nodes whose killed ranks are no longer waited for. Once those end, they can run others.
         self._stuck: set[str] = set()
@@ -447,7 +447,7 @@ class Coordinator:
             self._taken_out.discard(name)
         elif self.phase is Phase.RUNNING and name in self._first_ranks:
             if not self._taken_out:
-                self.log.append(f"the site has taken out {name}: waiting for its replacement")
+                self.log.append(f"the site has quarantined {name}: waiting for its replacement")
             self._taken_out.add(name)
 
     def _on_order(self, order: RestartOrder, now: float) -> None:
@@ -478,7 +478,9 @@ class Coordinator:
         if self.phase in (Phase.RUNNING, Phase.PREPARING):
             self._stop_is_own = False
             self._failure_before = None
-            self._stop(self.plan.grace_seconds if placement.graceful else 0.0, order.reason, now)
+            # The snapshot before an order is of the attempt that it names: a newer one has none.
+            must_save = placement.graceful or (is_old and not order.discard_copies)
+            self._stop(self.plan.grace_seconds if must_save else 0.0, order.reason, now)
 
     def _check_nodes(self, now: float) -> None:
         """Notice nodes of the running attempt that are gone."""

@@ -43,6 +43,8 @@ FOUND = {
     1366: "a new node was blamed for a rank that was killed on another right after the start",
     1724: "a pre-empted job waited for the nodes that an earlier restart had chosen",
     2135: "an attempt that hung before its first step was noticed only after half an hour",
+    10227: "an order for an earlier attempt killed the ranks of the present one unsaved",
+    10252: "a job whose nodes Slurm had removed from its allocation was taken for another user's",
 }
 
 
