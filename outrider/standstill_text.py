@@ -1,4 +1,4 @@
-"""What operators read first of a job that stands: the same words in pages, terminal and console."""
+"""The description of a job that is down: the same words in pages, terminal and console."""
 
 from datetime import UTC, datetime
 
@@ -40,9 +40,9 @@ def utc_text(wall: float) -> str:
 
 
 def headline(standstill: Standstill) -> str:
-    """Return which job stands, how many GPUs are idle, and since when."""
+    """Return which job is down, how many GPUs are idle, and since when."""
     since = utc_text(standstill.since)
-    return f"Job {standstill.job} stands: {idle_gpus(standstill.gpus)} since {since}."
+    return f"Job {standstill.job} is down: {idle_gpus(standstill.gpus)} since {since}."
 
 
 def full_text(standstill: Standstill) -> str:

@@ -260,7 +260,7 @@ class Outages:
         if stop is None or is_unseen or now < outage.quiet_until:
             return []
         if own is None:
-            reason = f"{state.name} stands: {_WORDS[stop.kind]}"
+            reason = f"{state.name} is down: {_WORDS[stop.kind]}"
             own = self._store.open_suspected(STANDING, Subject(job=state.name), "page", reason, now)
             own.votes = {
                 witness: "faulty"

@@ -136,11 +136,11 @@ def _doubt(sound: list[_Pair], changed: list[_Pair]) -> str:
         largest = max(others)
         size = f", by up to {largest:.1e} of their value" if math.isfinite(largest) else ""
         count = f"{len(others)} of {len(sound)}"
-        return f"the job is not deterministic: {count} sound figures differ{size}"
+        return f"the job is not deterministic: {count} valid metrics differ{size}"
     if not sound:
-        return "no sound figure shows whether the job is deterministic"
+        return "no valid metric shows whether the job is deterministic"
     if changed and not any(one.is_loss for one in changed) and all(one.is_loss for one in sound):
-        return "no sound gradient norm shows whether the backward pass is deterministic"
+        return "no valid gradient norm shows whether the backward pass is deterministic"
     return ""
 
 

@@ -45,8 +45,8 @@ EVENTS = {
     "ack": "acknowledged",
     "approve": "approved",
     "false_alarm": "reported as a false alarm",
-    "standstill": "a job stands",
-    "standstill_over": "stands no longer",
+    "standstill": "a job is down",
+    "standstill_over": "no longer down",
     "first_step": "first step finished",
 }
 

@@ -132,7 +132,7 @@ def _report(totals: ChaosTotals, real: str | None) -> str:
         *((f"  {kind}", count) for kind, count in totals.faults.most_common()),
         ("failures of Outrider", totals.failures.total()),
         *((f"  {kind}", count) for kind, count in totals.failures.most_common()),
-        ("jobs left standing", totals.standstills.total()),
+        ("jobs left down", totals.standstills.total()),
         *((f"  {kind}", count) for kind, count in totals.standstills.most_common()),
         ("webhooks received", totals.webhooks),
         ("jobs restarted", totals.restarts),

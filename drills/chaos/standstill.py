@@ -27,8 +27,8 @@ from drills.chaos.plan import (
 from drills.chaos.site import ChaosSite
 from outrider.incidents import OPEN
 
-HAS_INCIDENT: Final = "a job that stands has an incident"
-IS_PAGED: Final = "a job that stands is paged"
+HAS_INCIDENT: Final = "a job that is down has an incident"
+IS_PAGED: Final = "a job that is down is paged"
 OPERATOR: Final = Origin(who="operator", reason="chaos")
 #: The longest time without an open incident, seconds: witnesses may be down for 13 s, and a hang is
 #: found after 30 s.
@@ -156,7 +156,7 @@ class StandstillRun:
             one.t >= began
             and one.type == "incident.confirmed"
             and one.data.incident in names
-            and (one.data.reason or "").startswith(f"Job {self._plan.job} stands")
+            and (one.data.reason or "").startswith(f"Job {self._plan.job} is down")
             for one in self._cluster.received.values()
         )
 

@@ -304,7 +304,7 @@ def _run_campaign(settings: CampaignSettings, network: str, as_json: bool) -> in
     try:
         report = asyncio.run(run())
     except (KeyboardInterrupt, asyncio.CancelledError):
-        click.echo("outrider: interrupted; --resume goes on with this campaign", err=True)
+        click.echo("outrider: interrupted; --resume continues this campaign", err=True)
         return 130
     except DrillError as error:
         raise OutriderError(str(error)) from None

@@ -136,7 +136,7 @@ def export(
     snapshot = _newest_sound(root, job, lambda found: step in (None, found))
     if snapshot is None:
         which = "" if step is None else f" of step {step}"
-        raise InputError(f"job {job!r} has no sound snapshot{which}", file=str(root))
+        raise InputError(f"job {job!r} has no valid snapshot{which}", file=str(root))
     if folder is None:
         count = export_safetensors(snapshot, target)
     else:
@@ -165,7 +165,7 @@ def rollback(root: Path, job: str, step: int) -> int:
     if snapshot is None:
         steps = ", ".join(str(found.step) for found in reversed(usable_sets(root, job).sets))
         raise InputError(
-            f"job {job!r} has no sound snapshot up to step {step}; it has: {steps or 'none'}",
+            f"job {job!r} has no valid snapshot up to step {step}; it has: {steps or 'none'}",
             file=str(root),
         )
     folder = job_folder(root, job)

@@ -20,7 +20,7 @@ def call_after(target: Any, method: str, hook: Callable[..., None]) -> None:
         try:
             hook(result, *args)
         except Exception as error:  # monitoring must not stop the training
-            warn_once(method, f"error in monitoring of {method}, training goes on: {error!r}")
+            warn_once(method, f"error in monitoring of {method}, training continues: {error!r}")
         return result
 
     setattr(target, method, hooked)
@@ -35,7 +35,7 @@ def call_before(target: Any, method: str, hook: Callable[[], None]) -> None:
         try:
             hook()
         except Exception as error:  # monitoring must not stop the training
-            warn_once(method, f"error in monitoring of {method}, training goes on: {error!r}")
+            warn_once(method, f"error in monitoring of {method}, training continues: {error!r}")
         return plain(*args, **kwargs)
 
     setattr(target, method, hooked)

@@ -30,7 +30,7 @@ def describe_hang(dumps: Mapping[int, str]) -> list[str]:
         verdict = f"the hang is in {_ranks(odd)}: the others wait in a collective"
     elif len(groups) > 1 and 2 * len(groups[largest]) > len(dumps):
         odd = sorted(set(dumps) - set(groups[largest]))
-        verdict = f"the hang is probably in {_ranks(odd)}: all others stand at one place"
+        verdict = f"the hang is probably in {_ranks(odd)}: all others have the same stack"
     else:
         verdict = "no rank stands out by these stacks alone"
     return [verdict, *(f"  {_ranks(ranks)}: {_place(stack)}" for stack, ranks in groups.items())]

@@ -82,7 +82,7 @@ def attach(
 
     Returns:
         The run. Where the state cannot be saved safely, the run only watches: the log says why, no
-        generator is seeded, and the training goes on as without Outrider.
+        generator is seeded, and the training continues as without Outrider.
     """
     objects = {
         "model": model,

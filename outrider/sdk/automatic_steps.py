@@ -68,7 +68,7 @@ class AutomaticSteps:
                 self._is_off = True
                 if self._run is not None:
                     self._run.phase("idle")  # without steps it would count as hanging
-                warn_once("automatic", f"steps are not watched, training goes on: {error!r}")
+                warn_once("automatic", f"steps are not watched, training continues: {error!r}")
 
         # Within compiled code, too, it runs as it stands.
         untraced: Callable[..., None] = getattr(torch, "_disable_dynamo", lambda same: same)(call)

@@ -175,7 +175,9 @@ class AgentConnection:
     def wait_for_answer(self) -> None:
         """Wait until the first attempt to connect has ended, but not for a frozen agent."""
         if not (self._tried.wait(_FIRST_ANSWER_SECONDS) or self._tried.wait(self._reserve_seconds)):
-            warn_once("late", "the agent has not answered yet: the rank goes on without its copies")
+            warn_once(
+                "late", "the agent has not answered yet: the rank continues without its copies"
+            )
 
     def notify(
         self, kind: str, value: float | int | str | None, text: str | None = None, **data: Any
@@ -447,7 +449,7 @@ class SideThread(threading.Thread):
         if root is not None and (why := why_not_writable(root)):
             warn_once(
                 "root",
-                f"OUTRIDER_SNAPSHOTS={root}: {why}: no snapshot will be written; training goes on",
+                f"OUTRIDER_SNAPSHOTS={root}: {why}: training continues without snapshots",
             )
         while not self._finished(time.monotonic()):
             self.wake.wait(self._pause_seconds(time.monotonic()))
@@ -455,7 +457,7 @@ class SideThread(threading.Thread):
             try:
                 self._check(time.monotonic())
             except Exception as error:  # monitoring must not stop the training
-                warn_once("side", f"error in monitoring, training goes on: {error!r}")
+                warn_once("side", f"error in monitoring, training continues: {error!r}")
         self._send_last_events()
         self._release_previous()
 

@@ -128,7 +128,7 @@ class StepLoop:
             if self._replays:
                 self._before_optimizer()
         except Exception as error:  # monitoring must not stop the training
-            warn_once("begin", f"error in monitoring of steps, training goes on: {error!r}")
+            warn_once("begin", f"error in monitoring of steps, training continues: {error!r}")
         self.steps_begun += 1
 
     def end(self) -> None:
@@ -167,7 +167,7 @@ class StepLoop:
                 self._parts.recorder.record_now()
         except Exception as error:  # monitoring must not stop the training
             progress.finished = step
-            warn_once("end", f"error in monitoring of steps, training goes on: {error!r}")
+            warn_once("end", f"error in monitoring of steps, training continues: {error!r}")
 
     def set_phase(self, name: cells.Phase) -> None:
         """Record a phase; copy the last step if an evaluation begins."""
@@ -191,7 +191,7 @@ class StepLoop:
         try:
             self._parts.early_copies.copy(self._redundancy.step_copier)
         except Exception as error:  # monitoring must not stop the training
-            warn_once("early copy", f"error in copying, training goes on: {error!r}")
+            warn_once("early copy", f"error in copying, training continues: {error!r}")
 
     def is_skipped(self) -> bool:
         """Return whether a replay has shown the batch of the step in flight to be bad."""
@@ -362,7 +362,7 @@ class StepLoop:
         try:
             self._parts.device_steps.state_changes(self._progress.boundary)
         except Exception as error:  # monitoring must not stop the training
-            warn_once("device", f"error in monitoring of the device, training goes on: {error!r}")
+            warn_once("device", f"error in monitoring of the device, training continues: {error!r}")
         self._mark_moving()
 
     def _mark_moving(self) -> None:

@@ -122,7 +122,7 @@ def install(patch: Patch, wrap: Callable[[Function], Function], *, again: bool =
             warn_once(
                 f"patch {patch.name}",
                 f"this version of {target.module} has no function {target.path}, which is needed "
-                f"for {target.needed_for}; training goes on",
+                f"for {target.needed_for}; training continues",
             )
         return False
     setattr(owner, name, functools.wraps(plain)(wrap(plain)))

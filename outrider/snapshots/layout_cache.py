@@ -87,7 +87,7 @@ class LayoutCache:
         if table is None or table.description != description:
             tensors: StateDict = {}
             text = json.dumps(shard.encode(value, name, tensors))
-            again = _describe(value)  # the training goes on meanwhile
+            again = _describe(value)  # the training continues meanwhile
             if again is None or again[0] != description or len(tensors) != len(leaves):
                 return None
             table = _Table(description, text, list(tensors), shard.specs_by_width(tensors))

@@ -436,10 +436,10 @@ async def test_a_job_that_turns_out_to_stand_pages_again(cluster, leader, pager)
         await cluster.post([rule_alert("gpu.fallen_off_bus", node="n2", gpu="0", job="llm")])
         await write(leader, hang | {"standstills": {"llm": stands}, "stood": "limit"})
         await am.send(row("second", "incident.confirmed", incident="i1"), time.time())
-        await until(lambda: any(one.startswith("Job llm stands") for one in summaries()), 15)
+        await until(lambda: any(one.startswith("Job llm is down") for one in summaries()), 15)
     finally:
         await am.close()
-    assert not summaries()[0].startswith("Job llm stands")
+    assert not summaries()[0].startswith("Job llm is down")
 
 
 async def test_only_a_critical_alert_inhibits_a_critical_one(cluster) -> None:

@@ -57,7 +57,9 @@ CHATS = {
 def page(name: str, repeats: int = 1) -> Page:
     body = f"To bring it back: {restart_advice(name, '')}." + f"\n  log: {name}" * repeats
     links = {"Incident": LINK}
-    return Page(title=f"Job {name} stands.", severity="critical", body=body, labels={}, links=links)
+    return Page(
+        title=f"Job {name} is down.", severity="critical", body=body, labels={}, links=links
+    )
 
 
 def texts(value: object) -> Iterator[str]:

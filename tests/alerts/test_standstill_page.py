@@ -34,7 +34,7 @@ def page(**more: Any) -> Page:
 
 def test_title_and_body_begin_with_the_job_that_stands() -> None:
     found = page(standstills={"llm": STANDSTILL}, stood="limit", history=[REFUSAL])
-    headline = "Job llm stands: 768 GPUs are idle since 2026-05-17 09:08:07 UTC."
+    headline = "Job llm is down: 768 GPUs are idle since 2026-05-17 09:08:07 UTC."
     assert found.title.startswith(headline)
     first, second, *_ = found.body.splitlines()
     assert first == (

@@ -163,8 +163,8 @@ def fail_on_results(patch: Patch) -> None:
         (count_fences_from_the_ledger_alone, "fences grow", 8),
         (write_the_audit_after_the_mark, "audit complete", 29),
         (act_on_a_suspicion, "no action if refuted", 1),
-        (overlook_jobs_that_stand, "a job that stands has an incident", 4),
-        (page_once_for_each_incident, "a job that stands is paged", 4),
+        (overlook_jobs_that_stand, "a job that is down has an incident", 4),
+        (page_once_for_each_incident, "a job that is down is paged", 4),
         (fail_on_results, "no internal error", 1),
     ],
 )

@@ -171,13 +171,13 @@ def test_a_job_that_stands_is_shown_as_such_and_a_failed_restart_says_so(
     person = User(chromium, config.get(WitnessSection).members[0].url).log_in(operator)
     person.sees("site-b", 30)
     for page in ("jobs", "job/llama"):
-        person.go(f"#/{page}").sees("Job llama stands: 2 GPUs are idle since", 30)
+        person.go(f"#/{page}").sees("Job llama is down: 2 GPUs are idle since", 30)
         person.sees("no steps")
         person.screenshot(f"real-standing-{page.partition('/')[0]}")
         assert "outrider approve" in person.text() and "down" in person.text()
     status = outrider(path, "status")
     assert status.returncode == 1 and "2 ranks, standing" in status.stdout
-    assert "Job llama stands" in outrider(path, "top", "--once").stdout
+    assert "Job llama is down" in outrider(path, "top", "--once").stdout
     (line,) = json.loads(outrider(path, "top", "--json").stdout)["jobs"]
     assert (line["phase"], line["step_s"]) == ("standing", None)
 

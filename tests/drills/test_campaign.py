@@ -214,7 +214,7 @@ def test_a_job_survives_a_short_campaign_that_fails_to_start_and_is_interrupted(
         assert any(f"] 1/{count} " in line for line in first.stderr)
         running = processes_with(str(programs))
         os.killpg(first.pid, signal.SIGINT)
-        assert first.stderr.read().endswith("--resume goes on with this campaign\n")
+        assert first.stderr.read().endswith("--resume continues this campaign\n")
     assert first.returncode == 130 and len(running) > 2 * len(NODES)
     assert_all_end(str(programs))
 

@@ -103,7 +103,7 @@ def test_folds_of_one_script_are_runs_of_their_own(tmp_path, close):
         ({}, "had finished step 6 and begins again at step 0: 7 steps are lost"),
         (
             {"save_every_steps": 4},
-            "had finished step 6 and goes back to before step 4: 3 steps are lost",
+            "had finished step 6 and rolls back to before step 4: 3 steps are lost",
         ),
     ],
 )

@@ -65,9 +65,11 @@ _FIRST_LINES: Final = 100
 #: Events below which the kernel prints where it was.
 _TRACED: Final = ("oops", "soft_lockup", "hard_lockup", "hung_task")
 _WITHDRAWN: Final = "device_plugin_withdrew_gpu"
-_COUNT_OF_MEMORY: Final = "Count them in the whole log. If they go on, replace the part they name."
+_COUNT_OF_MEMORY: Final = (
+    "Count them in the whole log. If they continue, replace the part they name."
+)
 _COUNT_OF_BUS: Final = (
-    "Count them in the whole log. If they go on, reseat the device and its riser, and try "
+    "Count them in the whole log. If they continue, reseat the device and its riser, and try "
     "pcie_aspm=off or a lower PCIe generation."
 )
 

@@ -45,8 +45,8 @@ from outrider.parsers.text.rules import Record
 from outrider.signals import Figure, Signal, SnapshotPayload, StepPayload, Subject
 
 SPOILED_STEPS: Final = (
-    "Stop before the next snapshot is written; later snapshots hold spoiled weights.",
-    "Go back to the last snapshot before the first bad step and look at that step's batch.",
+    "Stop before the next snapshot is written; later snapshots hold corrupted weights.",
+    "Roll back to the last snapshot before the first bad step and look at that step's batch.",
     "Repeat that step from the snapshot on other GPUs: the same NaN means program or data, "
     "another answer means a device.",
 )

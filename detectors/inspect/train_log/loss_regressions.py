@@ -107,7 +107,7 @@ def refuted(
     if reason in ("zero", "exactly_equal") and levels.has_fitted():
         return _note(found, "But it had come down to nearly 0 before: the model fits its data.")
     if reason in _INFERRED_NAN and has_real_losses:
-        return _note(found, "But real losses follow, which spoiled weights do not give.")
+        return _note(found, "But real losses follow, which corrupted weights do not give.")
     return found
 
 

@@ -107,7 +107,7 @@ def _in_words(log: TrainingLog, context: Context) -> list[Finding]:
                 "job.loss_nan",
                 context.job_subject,
                 "The loss of an evaluation is not finite, though the training loss is: the "
-                "weights, or the evaluation's data or arithmetic, are spoiled.",
+                "weights, or the evaluation's data or arithmetic, are corrupted.",
                 evidence=[line],
                 response="page",
                 next_steps=SPOILED_STEPS,

@@ -115,7 +115,7 @@ class Campaign:
             except DrillError as error:
                 outcome = Outcome(number=number, kind=kind.name, step=-1, failures=(str(error),))
             if outcome.failures and not await self._steps_on(3, 5.0):
-                self.log("the job does not go on: it is started again by hand")
+                self.log("the job does not continue: it is started again by hand")
                 with contextlib.suppress(DrillError):
                     await self.cluster.repair()
                 await self.cluster.scheduler.submit_again()
@@ -500,7 +500,7 @@ def _check_plan(path: Path, plan: _Plan, resume: bool) -> None:
         before = msgspec.json.decode(path.read_bytes(), type=_Plan)
     except (OSError, msgspec.MsgspecError):
         raise InputError(
-            "has no campaign to go on with", file=str(path.parent), key="--resume"
+            "has no campaign to continue", file=str(path.parent), key="--resume"
         ) from None
     if before != plan:
         raise InputError(

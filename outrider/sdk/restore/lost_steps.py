@@ -41,7 +41,7 @@ def report_start(
     is_known = finished or seen == last >= 0
     if (lost := last + 1 - next_step) > 0:
         count = f"{'' if is_known else 'at least '}{lost} step{'s are' if lost > 1 else ' is'}"
-        goes = f"goes back to before step {next_step}" if next_step else "begins again at step 0"
+        goes = f"rolls back to before step {next_step}" if next_step else "begins again at step 0"
         info(f"the job had finished step {last} and {goes}: {count} lost: {why}", always=True)
     elif finished:
         info(
@@ -53,7 +53,7 @@ def report_start(
         info(f"the job begins again at step 0; no finished step is on record: {why}", always=True)
     elif not is_known:
         info(
-            f"the job goes on with step {next_step}; later steps are lost if it had finished any "
+            f"the job continues with step {next_step}; later steps are lost if it had finished any "
             f"in its last {RECORD_SECONDS:g} s, of which there is no record",
             always=True,
         )

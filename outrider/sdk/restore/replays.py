@@ -92,7 +92,7 @@ class Replays:
     def decline(self) -> None:
         """Note that the job cannot go back as it was ordered to."""
         assert self.order is not None
-        self._settle(f"the job cannot go back to before step {self.order.first}: no replay", None)
+        self._settle(f"the job cannot roll back to before step {self.order.first}: no replay", None)
 
     def _settle(self, text: str, step: int | None) -> None:
         assert self.order is not None

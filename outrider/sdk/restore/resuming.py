@@ -255,7 +255,7 @@ class Resumer:
             return
         try:
             if (target := retire(self._folder(), step)) is not None:
-                advice = ". Remove `up_to` from the script, or each restart goes back again"
+                advice = ". Remove `up_to` from the script, or each restart rolls back again"
                 info(
                     f"the snapshots after step {step} are now in {target}"
                     + ("" if self._rollback else advice),
@@ -298,7 +298,7 @@ class Resumer:
         if self._up_to is not None:
             return f"the script calls restore(up_to={self._up_to})"
         if saved and saved.source == "archive":
-            return "the shared folder has no sound snapshot, and the archive none of a later step"
+            return "the shared folder has no valid snapshot, and the archive none of a later step"
         if finder.skipped:
             return "a newer snapshot is damaged"
         if saved and saved.source == "memory" and (not saved.snapshot or identity.world == 1):

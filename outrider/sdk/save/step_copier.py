@@ -185,7 +185,7 @@ class StepCopier(threading.Thread):
                     "each step", f"no copy of each step, so a restart may lose steps: {error}"
                 )
             except Exception as error:  # monitoring must not stop the training
-                warn_once("each step", f"error in copying, training goes on: {error!r}")
+                warn_once("each step", f"error in copying, training continues: {error!r}")
             finally:
                 held.close()
 

@@ -270,7 +270,7 @@ class LoopState:
         try:
             function(*arguments)
         except Exception as error:  # monitoring must not stop the training
-            warn_once("loop", f"error in monitoring of the loop, training goes on: {error!r}")
+            warn_once("loop", f"error in monitoring of the loop, training continues: {error!r}")
 
     def _random(self) -> RandomState:
         return {} if self._generators.reseeds else self._generators.capture()

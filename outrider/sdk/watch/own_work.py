@@ -79,7 +79,7 @@ class OwnWork:
             _install(on_device=self._device.first is not None)
             _active = self
         except Exception as error:  # a script may attach anything
-            warn_once("own work", f"the own work of this rank is not measured: {error!r}")
+            warn_once("own work", f"the compute time of this rank is not measured: {error!r}")
 
     def stop(self) -> None:
         """Measure no more."""
@@ -327,4 +327,4 @@ def _call(hook: _Hook, target: Any) -> None:
             hook(work, target)
         except Exception as error:  # monitoring must not stop the training
             work.stop()
-            warn_once("own work", f"the own work of this rank is not measured: {error!r}")
+            warn_once("own work", f"the compute time of this rank is not measured: {error!r}")

@@ -45,7 +45,7 @@ class ReferenceRun:
             if len(runs) > 1:
                 raise InputError(f"has {len(runs)} runs, and must have one", file=path)
         except (InputError, OSError) as error:
-            warn_once("reference", f"OUTRIDER_REFERENCE is not used, training goes on: {error}")
+            warn_once("reference", f"OUTRIDER_REFERENCE is not used, training continues: {error}")
             return
         [points] = runs.values()
         losses = {one.step: one.loss for one in points if 0 < one.loss < math.inf}

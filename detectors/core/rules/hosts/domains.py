@@ -179,7 +179,7 @@ class DomainRule(Rule):
         #: Whether so many nodes are silent that the monitoring itself must have failed.
         self.blind = False
         self._blind_since = 0.0
-        #: Whether many agents are silent while the jobs on their nodes go on.
+        #: Whether many agents are silent while the jobs on their nodes keep running.
         self._agents_lost = False
 
     def _above(self, node: str) -> tuple[tuple[str, str], ...]:
@@ -218,7 +218,7 @@ class DomainRule(Rule):
         if self.blind:
             return "too many nodes are silent at once to decide on any of them"
         if case.is_alive and (self._agents_lost or len(self._living(now)) >= self.agents_lost_min):
-            return "many agents are silent while their jobs go on"
+            return "many agents are silent while their jobs keep running"
         if self._settles_at is not None and now < case.opened + LONGEST_HOLD_SECONDS:
             return "more nodes are falling silent"
         if now >= case.opened + HOLD_SECONDS:
@@ -429,7 +429,7 @@ class DomainRule(Rule):
         alone = [node for node in self._living(now) if self._cause_of(node) is None]
         if not self.blind and not self._agents_lost and len(alone) >= self.agents_lost_min:
             self._agents_lost = True
-            text = f"{len(alone)} agents are silent, and the jobs on their nodes go on"
+            text = f"{len(alone)} agents are silent, and the jobs on their nodes keep running"
             self._suspect_blind("agents", text, "mass_agents", sorted(alone), now)
         elif self._agents_lost and len(alone) < self.agents_lost_min / 2:
             self._agents_lost = False

@@ -144,7 +144,7 @@ class Culprits:
             self._name(charge, [last.rank], "behind", f"rank {last.rank} is behind ({last.text})")
             self._add_piece(charge, "collective_timeout", last.rank, last.text)
         elif positions.is_moving():
-            charge.text += "; its collectives go on, so it may be evaluating or saving"
+            charge.text += "; its collectives continue, so it may be evaluating or saving"
         elif self.odd_gpu is not None:
             self._blame_gpu(charge, *self.odd_gpu)
         elif (devices := self._last_devices()) is not None:

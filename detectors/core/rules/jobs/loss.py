@@ -247,7 +247,7 @@ class LossRule:
             enough = max(MISSING_STEPS, 3 * series.longest_gap)
             if series.missing == enough and series.reported > 1:
                 first = int(step) - series.missing + 1
-                text = f"no loss has been reported since step {first}, and steps go on"
+                text = f"no loss has been reported since step {first}, and steps continue"
                 self._suspect(state, "job.loss_nan", now, text, "loss_missing")
 
     def can_note(self, state: JobState, steps: NodeSteps) -> bool:

@@ -285,7 +285,7 @@ class ReplayRule(Rule):
         if found is None:
             why = f"the ranks did not report step {case.onset} again"
             if not case.resumed:
-                why = f"the job did not go back to before step {case.onset}"
+                why = f"the job did not roll back to before step {case.onset}"
             self._close(state, case, f"the replay gave no verdict: {why}", now)
         elif found.result == "same":
             self._blame_data(state, case, found, now)
@@ -304,7 +304,7 @@ class ReplayRule(Rule):
             self._release_held(state, case, now)
 
     def _blame_hardware(self, state: JobState, case: _Case, found: Comparison, now: float) -> None:
-        text = f"step {found.step} went wrong ({case.fault}), and was sound in its replay"
+        text = f"step {found.step} went wrong ({case.fault}), and was valid in its replay"
         subject = Subject(job=state.name)
         is_named = bool(found.ranks) and case.suspects.keys() >= set(found.ranks)
         if found.doubt:

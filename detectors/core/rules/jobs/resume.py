@@ -282,7 +282,7 @@ class ResumeRule:
         assert before is not None
         if not history.after:
             if restored is not None and restored >= 0 and step + 1 < restored:
-                text = f"step {restored} was restored, and the job goes on at step {step}"
+                text = f"step {restored} was restored, and the job continues at step {step}"
                 self._suspect(state, "job.resume_mismatch", now, text, "step_number")
             if rate is not None and (usual := _off_schedule(before, step, rate)) is not None:
                 text = (

@@ -368,7 +368,9 @@ class StragglerRule:
             [rank] = ranks
             text = f"rank {rank} on {node} is slow in {pace.ranks.count(rank)} of {WINDOW} steps"
             if slow.get(rank):
-                text += f", its own work takes {own[rank] / slow[rank]:.2f} times its equals'"
+                text += (
+                    f", its compute time is {own[rank] / slow[rank]:.2f} times that of its peers"
+                )
             has_gpu = len(state.node_ranks[node]) > 1 and state.slots[rank][1] >= 0
             text += f"; the likely cause is its {'GPU' if has_gpu else 'node'}"
             if slow.get(rank):
@@ -472,7 +474,7 @@ class StragglerRule:
         keys = {one.key for one in findings}
         for fault, key in sorted(pace.suspected - keys, key=str):
             reason = next(
-                (one.text for one in findings if one.fault == fault), "the usual pace again"
+                (one.text for one in findings if one.fault == fault), "the usual step time again"
             )
             self.suspicions.retract_subject(fault, key, now, reason, pace.incarnation)
         pace.suspected = keys
@@ -512,8 +514,10 @@ def _likely_cause(pace: _Pace, found: Slowness) -> str:
     if not before or not now:
         return ""
     if now / before - 1 >= (found.ratio - 1) / 2:
-        return "; the ranks' own work has grown too: the likely cause is more work, or all GPUs"
-    return "; the ranks' own work has not grown: the likely cause is a link, or work on the host"
+        return "; the ranks' compute time has grown too: the likely cause is more work, or all GPUs"
+    return (
+        "; the ranks' compute time has not grown: the likely cause is a link, or work on the host"
+    )
 
 
 def _least_slow(usual: float, limits: ReadingLimits) -> float:
