@@ -7,8 +7,8 @@ site:
   mode: observe
 
 images:
-  agent: outrider-agent:0.2.0
-  witness: outrider-witness:0.2.0
+  agent: outrider-agent:0.3.0
+  witness: outrider-witness:0.3.0
   pullPolicy: IfNotPresent
   pullSecrets: []
 
