@@ -33,7 +33,7 @@ def main() -> int:
         print(f"outrider: cannot remove the taints: {error}", file=sys.stderr)
         return 1
     for node in nodes:
-        print(f"{node} stays cordoned; `kubectl uncordon {node}` returns it to service")
+        print(f"{node} stays cordoned; `kubectl uncordon` returns it to service")
     return 0
 
 

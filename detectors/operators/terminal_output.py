@@ -168,6 +168,8 @@ def _saving_text(costs: SavingCosts) -> str:
 
 def _job_state(line: JobStatus) -> str:
     """Return a job's state; if unknown, since when. Witnesses of older versions omit it."""
+    if line.state == "standing":
+        return "down"
     if line.state != "unknown":
         return line.state
     if line.heard_s is None:

@@ -188,7 +188,7 @@ def test_records_that_move_show_a_job_that_works() -> None:
         send_counts(cluster, [(base + 9, base + ahead) for ahead in (4, 0, 7, 5)])
     cluster.run(20)
     (change,) = cluster.changes("confirmed")
-    assert change.subject.rank is None and "collectives go on" in change.explanation
+    assert change.subject.rank is None and "collectives continue" in change.explanation
     assert "restart" not in actions(cluster)
 
 

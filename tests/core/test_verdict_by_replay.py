@@ -177,9 +177,9 @@ def test_the_order_reaches_the_spare_and_no_webhook_and_the_verdict_is_counted()
 @pytest.mark.parametrize(
     ("before", "after", "doubt"),
     [
-        ({}, {}, "no sound figure"),
+        ({}, {}, "no valid metric"),
         ({1: {5: StepFigures(2.0, None, "a")}}, {1: {5: StepFigures(2.0, None, "b")}}, "samples"),
-        ({1: {5: StepFigures(2.0, None)}}, {1: {5: StepFigures(math.nan, None)}}, "no sound"),
+        ({1: {5: StepFigures(2.0, None)}}, {1: {5: StepFigures(math.nan, None)}}, "no valid"),
     ],
 )
 def test_another_result_needs_evidence_that_the_same_step_was_run(

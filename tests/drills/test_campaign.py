@@ -234,7 +234,7 @@ def test_a_job_survives_a_short_campaign_that_fails_to_start_and_is_interrupted(
         (["--campaign", "0"], "--campaign"),
         (["--resume"], "--campaign"),
         (["--campaign", "3", "--images", "built"], "--scheduler kubernetes"),
-        (["--campaign", "3", "--resume"], "no campaign to go on with"),
+        (["--campaign", "3", "--resume"], "no campaign to continue"),
     ],
 )
 def test_rejects_bad_options_in_one_line(tmp_path: Path, arguments: list[str], word: str) -> None:

@@ -69,7 +69,7 @@ def test_a_running_job_keeps_the_chosen_snapshot_until_it_is_restarted(tmp_path)
 def test_a_step_before_all_snapshots_is_refused_and_changes_nothing(tmp_path, capsys):
     start(tmp_path, 1, 9)
     assert roll_back(tmp_path, 2) == 2
-    assert "no sound snapshot up to step 2; it has: 3, 7" in capsys.readouterr().err
+    assert "no valid snapshot up to step 2; it has: 3, 7" in capsys.readouterr().err
     assert start(tmp_path, 2, 0)[0] == 8
 
 
