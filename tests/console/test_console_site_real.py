@@ -125,7 +125,7 @@ def test_leader_acts_on_approval_after_witness_is_killed(
     person.go("#/incidents").sees("A rank of a job exited unexpectedly.", 30)
     person.find(".line .lead").click()
     person.sees("Waiting for an operator's approval", 30)
-    person.sees("Without an answer within")
+    person.sees("Without an answer by")
     person.screenshot("real-advise")
     os.kill(site.service_pid(f"witness:{killed.name}"), signal.SIGKILL)
     person.sees("connected to", 30)
