@@ -325,7 +325,21 @@ class IncidentStore:
             if (incident := self.of_key(key)) is not None and incident.keys[0] == key
         ]
 
+    def is_after_repair(self, earlier: Incident, later: Incident | Vote, began_t: float) -> bool:
+        """Return whether a node's fault began after the node was released from an earlier one.
+
+        An incident stays open until all of its jobs train again, which may be long after that.
+        """
+        node = later.subject.node
+        released_t = self.recovery.nodes.released_t.get(str(node))
+        if released_t is None or later.fault.startswith("job."):
+            return False
+        return earlier.opened_t < released_t < began_t and node in earlier.nodes
+
     def _explains(self, cause: Incident, effect: Incident) -> str | None:
+        earlier, later = (cause, effect) if cause.opened_t < effect.opened_t else (effect, cause)
+        if self.is_after_repair(earlier, later, later.opened_t):
+            return None
         return (explains_in_record if self.thresholds.counts_parts else explains)(cause, effect)
 
     def consequences_of(self, incident: Incident, vote: Vote | None) -> list[Incident]:
@@ -553,7 +567,8 @@ class IncidentStore:
             del self.incidents[incident.id]
             self.past[incident.id] = None
             for key in incident.keys:
-                self.by_key.pop(key, None)
+                if self.by_key.get(key) == incident.id:  # else the fault has returned since
+                    del self.by_key[key]
             for decision in incident.actions:
                 self.recovery.actions.pop(decision, None)
         for name in list(self.past)[: max(0, len(self.past) - PAST_MAX)]:
@@ -691,6 +706,8 @@ class IncidentLifecycle:
             if ballot.opened > incident.changed_t:
                 return self._open(tally, now)  # suspected again after it was over
             return self._outlives(incident, ballot, tally, now)
+        if tally.newest and self.store.is_after_repair(incident, tally.newest, ballot.opened):
+            return self._open(tally, now)
         if ballot.key != incident.keys[0]:
             return self._merged(incident, ballot, tally, now)
         if incident.state is State.SUSPECTED:

@@ -268,3 +268,23 @@ def test_orders_are_newer_than_attempts_that_launchers_started_themselves() -> N
     driver.vote_faulty("n1")
     snapshot, restart = driver.executed("snapshot", "restart")
     assert 7 < snapshot.fence < restart.fence < 100, "an absurd fence uses up no numbers"
+
+
+@pytest.mark.parametrize("fault", ["gpu.fallen_off_bus", "node.lost"])
+def test_a_released_node_that_fails_again_is_quarantined_while_its_first_incident_is_open(
+    fault: str,
+) -> None:
+    """B never comes back, so the first incident stays open."""
+    driver = shared()
+    driver.vote_faulty("n0")
+    report_job(driver, "A", 2, ("n8", 0), ("n1", 0))
+    driver.wait(25.0)
+    driver.command("release", "n0")
+    report_job(driver, "A", 3, ("n8", 0), ("n0", 0))
+    driver.wait(25.0)
+    silence = {"silent_since": driver.now - 5.0} if fault == "node.lost" else {}
+    driver.vote_faulty("n0", fault, **silence)
+    first, second = driver.executed("quarantine")
+    assert (first.node, second.node) == ("n0", "n0") and first.incident != second.incident
+    assert first.incident in driver.council.open
+    assert restarted(driver).count("A") == 2
