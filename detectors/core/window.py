@@ -58,6 +58,8 @@ class Arrivals:
         self._floor = array("d", [floor]) * size
         self._deviation = array("d", [0.25]) * size
         self.count = array("q", [0]) * size
+        #: Rows that are judged from memory (`expect`), and have sent no heartbeat since.
+        self._expected: set[int] = set()
         self._arrays = self._as_arrays()
 
     def _as_arrays(self) -> "_Arrays | None":
@@ -75,12 +77,15 @@ class Arrivals:
         self._floor = array("d", moved(self._floor, rows_before, self.floor))
         self._deviation = array("d", moved(self._deviation, rows_before, 0.25))
         self.count = array("q", moved(self.count, rows_before, 0))
+        self._expected = {row for row, before in enumerate(rows_before) if before in self._expected}
         self._arrays = self._as_arrays()
 
     def heard(self, row: int, now: float) -> float:
         """Record a heartbeat; return the gap before it (0.0 for the first one)."""
         gap = now - self.last[row]
         self.last[row] = now
+        if self._expected:
+            self._expected.discard(row)
         self.count[row] = count = self.count[row] + 1
         if count <= LEARN_BEATS and gap != inf:
             # The first gaps give the interval: agents may send every 5 s, for example.
@@ -115,6 +120,7 @@ class Arrivals:
         self._mean[row] = timeout / MISSED_BEATS
         self._floor[row] = self._timeout[row] = max(self.floor, timeout)
         self.judged[row] = True
+        self._expected.add(row)
 
     def shift(self, seconds: float, now: float) -> None:
         """Move every arrival forward, `now` at most: the witness was stalled for `seconds`."""
@@ -151,11 +157,12 @@ class Arrivals:
         return [row for row, (late, last) in enumerate(known) if not late and last >= since]
 
     def unheard(self, since: float) -> list[int]:
-        """Return the rows without regular heartbeats and without one after `since`."""
+        """Return the rows that are not `quiet`, but have sent no heartbeat after `since`."""
+        expected = sorted(row for row in self._expected if self.last[row] > since)
         if self._arrays is not None:
-            return self._arrays.unheard(since)
-        known = zip(self.judged, self.last, strict=True)
-        return [row for row, (judged, last) in enumerate(known) if not judged and last <= since]
+            return self._arrays.unheard(since) + expected
+        known = enumerate(zip(self.judged, self.last, strict=True))
+        return [row for row, (judged, last) in known if not judged and last <= since] + expected
 
     def next_late(self) -> float:
         """Return the earliest time at which a row may become late; infinity if none can.

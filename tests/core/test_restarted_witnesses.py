@@ -5,6 +5,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from support.examples import examples
 
+from detectors.core.council import Council
 from drills.harness.core_cluster import WITNESSES, Cluster, small_fleet
 from outrider.config.policy import Policy
 
@@ -98,6 +99,19 @@ def test_a_restart_alone_changes_nothing(witnesses: tuple[str, ...]) -> None:
     cluster.restart(*witnesses)
     cluster.run(60.0)
     assert cluster.changes() == [] and cluster.actions() == []
+
+
+def test_a_restart_does_not_count_as_a_heartbeat_of_a_lost_node() -> None:
+    cluster = Cluster(policy=Policy(mode="observe"))
+    cluster.run(10.0)
+    cluster.silence("n5")
+    cluster.run(40.0)
+    stored = cluster.council.snapshot()
+    cluster.council = Council(cluster.fleet, cluster.policy, WITNESSES)
+    cluster.council.restore(stored)
+    cluster.restart(*WITNESSES)
+    cluster.run(60.0)
+    assert not [one for one in cluster.changes("resolved") if "heartbeats again" in one.explanation]
 
 
 def test_a_witness_without_memory_does_not_veto() -> None:
