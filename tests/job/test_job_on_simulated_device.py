@@ -59,7 +59,9 @@ def test_survivors_save_the_last_step_while_their_devices_spin(stage, agent, tmp
     order(tmp_path, 2, ScriptFault(kind="stall", attempt=1, seconds=600))
     until((tmp_path / "rank-2.stalled").exists, TIMEOUT_SECONDS)
     last = int((tmp_path / "rank-2.stalled").read_text()) - 1  # its device may still be behind
-    until(lambda: all(page.trainer().step == last for page in pages), TIMEOUT_SECONDS)
+    until(
+        lambda: all((one := page.trainer()) and one.step == last for page in pages), TIMEOUT_SECONDS
+    )
     until(lambda: (2, last) in stage.records(tmp_path), TIMEOUT_SECONDS)  # a thread writes it
     os.kill(pids[2], signal.SIGKILL)
     stage.wait([pids[2]])
