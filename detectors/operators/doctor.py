@@ -133,6 +133,13 @@ class CheckedNode:
         return [member for member in members if _address_error(member.address) is None]
 
     @cached_property
+    def is_gpu_node(self) -> bool:
+        """Whether this machine was named as a node, or has a node's credential and no witness."""
+        credential = self.config.get(SecuritySection).node_credential_file
+        is_enrolled = bool(credential) and not _is_absent(Path(credential))
+        return self.name is not None or (is_enrolled and not self.local_witnesses)
+
+    @cached_property
     def is_before_first_start(self) -> bool:
         """Whether this is a machine of witnesses of which none has run, or runs."""
         state = Path(self.config.get(WitnessSection).state_dir)
@@ -152,7 +159,7 @@ def run_checks(config: Config, name: str | None) -> Iterator[CheckResult]:
     if name is None and socket.gethostname() in nodes:
         name = socket.gethostname()
     checked = CheckedNode(config, nodes.get(name or ""), name)
-    if name is not None and checked.node is None:
+    if checked.is_gpu_node and checked.node is None:
         yield from check_node(checked)  # the other checks would blame credentials and witnesses
         return
     for check in (
@@ -317,9 +324,7 @@ def check_timeouts(checked: CheckedNode) -> Iterator[CheckResult]:
 def check_node(checked: CheckedNode) -> Iterator[CheckResult]:
     """Check that the node is configured, with an address of this machine."""
     name = checked.name
-    credential = checked.config.get(SecuritySection).node_credential_file
-    is_enrolled = credential and not _is_absent(Path(credential)) and not checked.local_witnesses
-    if name is None and not is_enrolled:
+    if not checked.is_gpu_node:
         text = (
             f"{socket.gethostname()} is not in [fleet] and no --node is given: no agent is checked"
         )

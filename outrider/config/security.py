@@ -157,10 +157,13 @@ class SecuritySection(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_
         if not self.node_credential_file:
             return AgentCredential(self.agent_tokens()[0], self.heartbeat_keys())
         path = Path(self.node_credential_file)
-        own = [one for one in read_credentials(path) if one.node == node]
+        credentials = read_credentials(path)
+        own = [one for one in credentials if one.node == node]
         if not own:
-            enroll = outrider_command("enroll", node)
-            raise InputError(f"has no credential of {node}: {enroll}", file=str(path))
+            text = f"has no credential of {node}: {outrider_command('enroll', node)}"
+            if len(names := {one.node for one in credentials}) == 1:
+                text += f"; if this machine is {names.pop()}, give that name with --node"
+            raise InputError(text, file=str(path))
         newest = max(own, key=lambda one: one.generation)
         return AgentCredential(newest.token, (newest.heartbeat_key,), newest.generation, newest)
 

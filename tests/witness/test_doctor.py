@@ -338,6 +338,18 @@ def test_an_unknown_node_is_the_only_failure_and_gets_a_suggestion(checked: Chec
     assert "did you mean n1?" in result.fix
 
 
+def test_an_enrolled_host_with_another_name_gets_that_failure_alone(
+    checked: CheckedNode, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(socket, "gethostname", lambda: "n1.example.test")
+    write_secret(tmp_path / "node")
+    enrolled = changed(
+        checked, security=SecuritySection(node_credential_file=str(tmp_path / "node"))
+    )
+    (result,) = doctor.run_checks(enrolled.config, None)
+    assert (result.check, result.state) == ("node", "fail") and "--node" in result.fix
+
+
 def test_an_enrolled_machine_whose_host_name_is_no_node_fails(
     checked: CheckedNode, tmp_path: Path
 ) -> None:

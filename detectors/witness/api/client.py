@@ -94,20 +94,26 @@ class Client:
                     return msgspec.json.decode(answer.read())
             except urllib.error.HTTPError as error:
                 with error:
-                    if error.code < 500:
-                        raise RefusedError(
-                            f"{member.name} refuses: {refusal_reason(error)}", error.code
-                        ) from None
-                    failures.append(f"{member.name}: HTTP {error.code}, {refusal_reason(error)}")
+                    why = _stated_reason(error)
+                if why is not None and error.code < 500:
+                    raise RefusedError(f"{member.name} refuses: {why}", error.code) from None
+                why = why or f"from a program at {member.url} that is not a witness"
+                failures.append(f"{member.name}: HTTP {error.code}, {why}")
             except (OSError, http.client.HTTPException, *UNREADABLE) as error:
                 reason = getattr(error, "reason", None) or error or type(error).__name__
                 failures.append(f"{member.name} ({member.url}): {reason}")
-        raise OutriderError(f"no witness answers: {'; '.join(failures)}")
+        advice = "`outrider doctor` checks the services and the connections"
+        raise OutriderError(f"no witness answers: {'; '.join(failures)}; {advice}")
 
 
 def refusal_reason(error: urllib.error.HTTPError) -> str:
     """Return why a witness did not carry out a request."""
+    return _stated_reason(error) or "no reason given"
+
+
+def _stated_reason(error: urllib.error.HTTPError) -> str | None:
+    """Return the reason that every refusal of a witness contains; None: there is none."""
     try:
         return str(msgspec.json.decode(error.read())["error"])
     except (OSError, http.client.HTTPException, TypeError, KeyError, *UNREADABLE):
-        return "no reason given"
+        return None
