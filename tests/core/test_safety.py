@@ -61,10 +61,11 @@ class CouncilDriver:
         fault: str = "gpu.fallen_off_bus",
         response: str = "restart",
         incarnation: str = "b1",
+        kind: str = "xid",
         **more: Any,
     ) -> None:
         piece = Evidence(
-            t=self.now, kind="xid", subject=Subject(node=node), effect="confirm", text="Xid 79"
+            t=self.now, kind=kind, subject=Subject(node=node), effect="confirm", text="Xid 79"
         )
         for witness in WITNESSES:
             vote = make_vote(

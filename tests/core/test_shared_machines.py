@@ -282,8 +282,7 @@ def test_a_released_node_that_fails_again_is_quarantined_while_its_first_inciden
     driver.command("release", "n0")
     report_job(driver, "A", 3, ("n8", 0), ("n0", 0))
     driver.wait(25.0)
-    silence = {"silent_since": driver.now - 5.0} if fault == "node.lost" else {}
-    driver.vote_faulty("n0", fault, **silence)
+    driver.vote_faulty("n0", fault, kind="heartbeat" if fault == "node.lost" else "xid")
     first, second = driver.executed("quarantine")
     assert (first.node, second.node) == ("n0", "n0") and first.incident != second.incident
     assert first.incident in driver.council.open
