@@ -598,8 +598,10 @@ def check_certificates(checked: CheckedNode) -> Iterator[CheckResult]:
     """
     for member in checked.config.get(WitnessSection).members:
         if member.tls_cert:
-            if not checked.is_before_first_start:
-                yield from _presented(member)
+            for result in _presented(member):
+                # Before the first start it is expected that no witness presents a certificate.
+                if result.state != "unknown" or not checked.is_before_first_start:
+                    yield result
             name = f"files of {member.name}"
             yield from _certificate_file(name, member.tls_cert, member.tls_key, member)
     agent = checked.config.get(AgentSection)

@@ -137,7 +137,10 @@ async def test_warns_if_a_certificate_authority_expires_soon(
 async def test_a_witness_that_is_down_is_unknown_and_missing_files_are_ignored(
     tmp_path: Path,
 ) -> None:
-    found = await examined(tmp_path, 9, tmp_path / "elsewhere.pem", authority(tmp_path, "ours"))
+    ca = authority(tmp_path, "ours")
+    assert not await examined(tmp_path, 9, tmp_path / "elsewhere.pem", ca), "it was never started"
+    (tmp_path / "outrider-state/w1").mkdir(parents=True)
+    found = await examined(tmp_path, 9, tmp_path / "elsewhere.pem", ca)
     assert [(name, one.state) for name, one in found.items()] == [("certificate w1", "unknown")]
 
 
