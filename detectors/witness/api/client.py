@@ -22,7 +22,7 @@ TIMEOUT_SECONDS = 3.0
 
 
 class RefusedError(OutriderError):
-    """A witness refused a request. `status`: HTTP."""
+    """A witness, or a program in its place, refused a request. `status`: HTTP."""
 
     def __init__(self, message: str, status: int) -> None:
         super().__init__(message)
@@ -82,6 +82,7 @@ class Client:
 
     def _request(self, path: str, body: bytes | None, token: str) -> Any:
         failures = []
+        refused = None  # the status with which another program, such as a proxy, has refused
         for member in self._members:
             request = urllib.request.Request(  # noqa: S310 - the scheme is ours
                 member.url + path,
@@ -97,13 +98,15 @@ class Client:
                     why = _stated_reason(error)
                 if why is not None and error.code < 500:
                     raise RefusedError(f"{member.name} refuses: {why}", error.code) from None
+                refused = error.code if error.code < 500 else refused
                 why = why or f"from a program at {member.url} that is not a witness"
                 failures.append(f"{member.name}: HTTP {error.code}, {why}")
             except (OSError, http.client.HTTPException, *UNREADABLE) as error:
                 reason = getattr(error, "reason", None) or error or type(error).__name__
                 failures.append(f"{member.name} ({member.url}): {reason}")
         advice = "`outrider doctor` checks the services and the connections"
-        raise OutriderError(f"no witness answers: {'; '.join(failures)}; {advice}")
+        text = f"no witness answers: {'; '.join(failures)}; {advice}"
+        raise OutriderError(text) if refused is None else RefusedError(text, refused)
 
 
 def refusal_reason(error: urllib.error.HTTPError) -> str:
