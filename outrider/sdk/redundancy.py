@@ -81,11 +81,18 @@ class Redundancy:
         if step >= self._check_step or (is_saved_by_all and self._replica_check is not None):
             self._check_state(step)
 
-    def wait_for_first_comparison(self) -> None:
-        """Wait a moment for it: a short run does not know yet which ranks write snapshots."""
+    def wait_for_comparison(self) -> None:
+        """Wait briefly until the ranks' newest records have been compared.
+
+        The result selects the ranks that write. A snapshot is checked against the newest records,
+        so an older result could leave out a rank whose state has diverged since.
+        """
         limits = self._options.limits
         deadline = time.monotonic() + limits.patience_seconds
-        while self._replica_check and self._holders.found.step < 0 and time.monotonic() < deadline:
+        newest = max(map(int, self.held), default=0)
+        while self._replica_check and self._holders.found.step < newest:
+            if time.monotonic() >= deadline:
+                return
             time.sleep(limits.poll_seconds)
 
     def close(self) -> None:

@@ -300,7 +300,7 @@ class Run:
             if self._parts.archiver is not None and step == progress.restored_on_disk >= 0:
                 self._parts.archiver.add(step)  # the attempt that saved it may not have uploaded it
             return
-        self._parts.redundancy.wait_for_first_comparison()
+        self._parts.redundancy.wait_for_comparison()
         self.writer.join_all(self.plan.limits.patience_seconds)
         if not self.writer.has_committed(step) and (
             request := self._parts.periodic.final_request()

@@ -62,6 +62,8 @@ def test_the_drills_job_is_saved_with_a_seeded_device_and_one_context(
             MASTER_ADDR="127.0.0.1",
             MASTER_PORT=str(port),
             CUDA_STUB_MESSAGES=str(tmp_path),
+            # Fresh memory holds zeros. Reused memory would give each rank arbitrary results.
+            PYTORCH_NO_CUDA_MEMORY_CACHING="1",
             DRILL_DEVICE="cuda",
             DRILL_STEPS="4",
             DRILL_PARALLEL=kind,
