@@ -125,17 +125,17 @@ def head_of_chain(records: Records, groups: Groups, size: int) -> Head | None:
 def read_records(records: Records) -> dict[int, dict[str, Progress]]:
     """Return records in typed form. Groups that only share a name get names of their own."""
     firsts: dict[str, set[int]] = defaultdict(set)
-    for mine in records.values():
-        for name, record in mine.items():
+    for rank_groups in records.values():
+        for name, record in rank_groups.items():
             if record.first is not None:
                 firsts[name].add(record.first)
     shared = {name for name, ranks in firsts.items() if len(ranks) > 1}
     return {
         rank: {
             f"{name}#{record.first}" if name in shared else name: progress_of(record)
-            for name, record in mine.items()
+            for name, record in rank_groups.items()
         }
-        for rank, mine in records.items()
+        for rank, rank_groups in records.items()
     }
 
 
@@ -159,15 +159,15 @@ def find_waits(
 def _transfers(name: str, members: Sequence[int], here: Mapping[int, Progress]) -> list[Wait]:
     """Return who waits for whom in the sends and receives of one group."""
     waiting_for: dict[int | None, list[int]] = defaultdict(list)
-    for rank, one in here.items():
-        if one.peers is not None:
-            for peer in one.peers or (None,):
+    for rank, position in here.items():
+        if position.peers is not None:
+            for peer in position.peers or (None,):
                 waiting_for[peer].append(rank)
     found = []
     for peer, ranks in waiting_for.items():
         # Where the peers are not named, any member may be one.
         peers = members if peer is None else (peer,)
-        absent = tuple(one for one in peers if one in here)
+        absent = tuple(peer for peer in peers if peer in here)
         is_queued = peer in here and here[absent[0]].peers is not None
         found.append(
             Wait(
@@ -176,7 +176,7 @@ def _transfers(name: str, members: Sequence[int], here: Mapping[int, Progress]) 
                 op=TRANSFER,
                 waiting=tuple(ranks),
                 absent=absent,
-                unknown=tuple(one for one in peers if one not in here),
+                unknown=tuple(peer for peer in peers if peer not in here),
                 running=tuple(rank for rank in ranks if here[rank].transferring is not False),
                 stuck=is_queued and here[absent[0]].transferring is False,
             )
@@ -189,33 +189,39 @@ def head_of(waits: Iterable[Wait]) -> Head | None:
     waits = list(waits)
     # A rank that waits is not the cause. Where that leaves no rank, one may only seem to wait: its
     # host has queued the collective, and its device hangs before it.
-    waiting = {rank for one in waits for rank in one.waiting}
-    running = {rank for one in waits for rank in one.running}
-    blocked = frozenset(rank for one in waits if one.absent or one.unknown for rank in one.waiting)
-    if bad := [one for one in waits if one.mismatch]:
-        odd = tuple(sorted({rank for one in bad for rank in one.odd}))
-        first = next((one for one in bad if one.odd), bad[0])
+    waiting = {rank for wait in waits for rank in wait.waiting}
+    running = {rank for wait in waits for rank in wait.running}
+    blocked = frozenset(
+        rank for wait in waits if wait.absent or wait.unknown for rank in wait.waiting
+    )
+    if bad := [wait for wait in waits if wait.mismatch]:
+        outliers = tuple(sorted({rank for wait in bad for rank in wait.odd}))
+        first = next((wait for wait in bad if wait.odd), bad[0])
         who = f"rank {first.odd[0]} calls" if first.odd else "ranks call"
         text = (
             f"{who} another collective {first.number} of {first.group} than the others: "
             f"{first.mismatch}"
         )
-        return Head(odd, False, True, frozenset(rank for one in bad for rank in one.waiting), text)
-    absent = {rank for one in waits for rank in one.absent}
+        return Head(
+            outliers, False, True, frozenset(rank for wait in bad for rank in wait.waiting), text
+        )
+    absent = {rank for wait in waits for rank in wait.absent}
     heads = sorted(absent - waiting or absent - running)
     if heads:
         # A host that waits for its stuck device is late in its other groups.
-        stuck = set(heads) <= {rank for one in waits if one.stuck for rank in one.absent}
-        first = next(one for one in waits if heads[0] in one.absent and (one.stuck or not stuck))
+        stuck = set(heads) <= {rank for wait in waits if wait.stuck for rank in wait.absent}
+        first = next(
+            wait for wait in waits if heads[0] in wait.absent and (wait.stuck or not stuck)
+        )
         what = "has queued" if stuck else "has not joined"
         end = ", and its device does not start it" if stuck else ""
         text = f"rank {heads[0]} {what} {_name(first)} of {first.group}{end}"
         return Head(tuple(heads), False, False, blocked, text, stuck)
     # Every late rank waits itself, or none is late: the chain ends at a rank that reported
     # nothing.
-    silent = sorted({rank for one in waits if not one.absent for rank in one.unknown} - waiting)
+    silent = sorted({rank for wait in waits if not wait.absent for rank in wait.unknown} - waiting)
     if silent:
-        first = next(one for one in waits if silent[0] in one.unknown and not one.absent)
+        first = next(wait for wait in waits if silent[0] in wait.unknown and not wait.absent)
         text = f"rank {silent[0]} reports nothing while {first.group} waits in {_name(first)}"
         return Head(tuple(silent), True, False, blocked, text)
     return None
@@ -229,44 +235,52 @@ def _wait(
     name: str, members: Sequence[int], here: Mapping[int, Progress], used: Counter[str]
 ) -> Wait | None:
     """Return what the members of one group wait for; None: nothing is under way."""
-    if any(one.size for one in here.values()):
+    if any(position.size for position in here.values()):
         # A rank's collectives may have left its recorder's buffer, behind sends and receives.
-        here = {rank: one for rank, one in here.items() if one.enqueued >= 0 or one.peers is None}
+        here = {
+            rank: position
+            for rank, position in here.items()
+            if position.enqueued >= 0 or position.peers is None
+        }
         if not here:
             return None
     # What one member completed all have entered, unless one never came to it: records of the others
     # may only be late.
-    least = min(one.enqueued for one in here.values())
-    surely = min(least, max(one.completed for one in here.values()))
-    completed = {rank: max(one.completed, surely) for rank, one in here.items()}
-    queued = [rank for rank, one in here.items() if one.enqueued > completed[rank]]
+    least = min(position.enqueued for position in here.values())
+    surely = min(least, max(position.completed for position in here.values()))
+    completed = {rank: max(position.completed, surely) for rank, position in here.items()}
+    queued = [rank for rank, position in here.items() if position.enqueued > completed[rank]]
     if not queued:
         return None
     number = min(completed[rank] for rank in queued) + 1
-    absent = [rank for rank, one in here.items() if one.enqueued < number]
-    knows_device = min(one.started for one in here.values()) >= 0
+    absent = [rank for rank, position in here.items() if position.enqueued < number]
+    has_device_progress = min(position.started for position in here.values()) >= 0
     running = [rank for rank in queued if here[rank].started > completed[rank]]
-    stopped = [rank for rank, one in here.items() if one.final and one.completed < surely]
+    stopped = [
+        rank for rank, position in here.items() if position.final and position.completed < surely
+    ]
     stuck = False
     if absent:
         waiting = queued
         stuck = set(absent) <= set(stopped)
-    elif not knows_device:
+    elif not has_device_progress:
         absent = stopped
         stuck = bool(absent)
         waiting = running = [rank for rank in queued if rank not in absent]
     else:
         # All have queued it. Hosts run ahead of their devices: who waits, and for whom, only the
         # devices show.
-        number = max(one.started for one in here.values())
+        number = max(position.started for position in here.values())
         waiting = running = [
-            rank for rank, one in here.items() if one.started == number and completed[rank] < number
+            rank
+            for rank, position in here.items()
+            if position.started == number and completed[rank] < number
         ]
         if not waiting:
             return None
-        absent = [rank for rank, one in here.items() if one.started < number]
+        absent = [rank for rank, position in here.items() if position.started < number]
         stuck = bool(absent)
-    mismatch, odd = _mismatch({rank: here[rank] for rank in waiting}, number, used)
+    mismatch, outliers = _mismatch({rank: here[rank] for rank in waiting}, number, used)
     call = next((call for rank in waiting if (call := here[rank].call_at(number))), None)
     return Wait(
         group=name,
@@ -275,11 +289,11 @@ def _wait(
         waiting=tuple(sorted(waiting)),
         absent=tuple(sorted(absent)),
         unknown=tuple(rank for rank in members if rank not in here),
-        running=tuple(running if knows_device else waiting),
+        running=tuple(running if has_device_progress else waiting),
         stuck=stuck,
         unfinished=stuck and set(absent) <= set(stopped),
         mismatch=mismatch,
-        odd=odd,
+        odd=outliers,
     )
 
 
@@ -290,11 +304,13 @@ def _mismatch(
 
     They differ in operation, or in sizes that must be equal.
     """
-    if not any(one.calls for one in waiting.values()):
+    if not any(position.calls for position in waiting.values()):
         # Only the newest call of each rank is known: those of one number can be compared.
-        number = Counter(one.enqueued for one in waiting.values()).most_common(1)[0][0]
+        number = Counter(position.enqueued for position in waiting.values()).most_common(1)[0][0]
     calls = {
-        rank: call for rank, one in waiting.items() if (call := one.call_at(number)) is not None
+        rank: call
+        for rank, position in waiting.items()
+        if (call := position.call_at(number)) is not None
     }
     kinds: dict[str, list[int]] = defaultdict(list)
     for rank, call in calls.items():
@@ -387,13 +403,15 @@ def _instances(
         elif base in groups and index.isdecimal() and int(index) < len(groups[base]):
             found.append((name, groups[base][int(index)]))
         else:
-            mine = [progress[rank][name] for rank in reported]
-            count = max(one.size or 0 for one in mine)
+            positions = [progress[rank][name] for rank in reported]
+            count = max(position.size or 0 for position in positions)
             if count == size or (not count and len(reported) >= size / 2):
                 found.append((name, range(size)))
                 continue
             # After a group's first collective all its members know it, so the others are silent.
-            lacks = count - len(reported) == len(silent) and any(one.completed > 0 for one in mine)
+            lacks = count - len(reported) == len(silent) and any(
+                position.completed > 0 for position in positions
+            )
             found.append((name, reported + silent if lacks else reported))
     return found
 
@@ -404,13 +422,13 @@ def _operations(
     """Return how many ranks name each operation, by kind of group."""
     used: dict[str, Counter[str]] = defaultdict(Counter)
     families: dict[str, str] = {}
-    for mine in progress.values():
-        for name, one in mine.items():
+    for rank_groups in progress.values():
+        for name, position in rank_groups.items():
             family = families.get(name) or families.setdefault(name, _family(name, groups))
-            if one.call is not None:
-                used[family][_kind(one.call.op)] += 1
-            elif one.calls:
-                used[family].update({_kind(call.op) for call in one.calls.values()})
+            if position.call is not None:
+                used[family][_kind(position.call.op)] += 1
+            elif position.calls:
+                used[family].update({_kind(call.op) for call in position.calls.values()})
     return used
 
 

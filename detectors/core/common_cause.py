@@ -153,11 +153,11 @@ def _causes(table: _Table, kind: str) -> list[Cause]:
         best = _best(table, left, kind)
         if best is None:
             return found
-        mine = (table.above[left] == best).any(axis=1)
-        parts = tuple(table.parts[index] for index in left[mine])
+        is_member = (table.above[left] == best).any(axis=1)
+        parts = tuple(table.parts[index] for index in left[is_member])
         level, name = table.vertices[best]
         found.append(Cause(level, name, parts, len(parts) / int(table.size[best])))
-        left = left[~mine]
+        left = left[~is_member]
     return found
 
 

@@ -307,8 +307,8 @@ class Council:
             # The job goes on training, and a restart much later would be a surprise.
             self.recovery.restarts.pop(job, None)
             self.recovery.planner.replaced.pop(job, None)
-            is_unplaced = result.detail.reason_code == "no_spare"
-            reason = "no node is free" if is_unplaced else "the order has failed"
+            has_no_spare = result.detail.reason_code == "no_spare"
+            reason = "no node is free" if has_no_spare else "the order has failed"
             return self.store.close(incident, State.RESOLVED, reason, now)
         if result.outcome == "done" and incident.state is State.ACTING:
             decisions += self.store.progress(incident, State.RECOVERING, now)
@@ -477,8 +477,8 @@ class Council:
             return None
         ends = FAULTS[incident.fault].ends
         if "heartbeats" in ends and incident.nodes:
-            is_heard = self.quorum.most_hear(incident.nodes, now)
-            return "its nodes send heartbeats again" if is_heard else None
+            has_heartbeats = self.quorum.most_hear(incident.nodes, now)
+            return "its nodes send heartbeats again" if has_heartbeats else None
         is_of_views = "views" in ends and incident.subject.witness is not None
         if "readings" in ends and not is_of_views and now - since >= UNVOTED_SECONDS:
             return "no witness suspects it any longer"

@@ -36,7 +36,11 @@ class DevicePositions:
 
     def forget_before(self, progress_t: float) -> None:
         """Drop what was observed before the job's last progress."""
-        self._seen = {rank: one for rank, one in self._seen.items() if one.first_t >= progress_t}
+        self._seen = {
+            rank: sighting
+            for rank, sighting in self._seen.items()
+            if sighting.first_t >= progress_t
+        }
 
     def add(self, places: Iterable[DevicesAt], of: Collection[int], t: float) -> None:
         """Add the answer of a node. `of`: the ranks that run there."""
@@ -52,14 +56,14 @@ class DevicePositions:
         seen = self._seen
         if len(seen) < size or any(x.last_t - x.first_t < STILL_SECONDS for x in seen.values()):
             return None
-        equals: dict[tuple[int, int], list[int]] = defaultdict(list)
-        for rank, one in sorted(seen.items()):
-            equals[one.at.stage, one.at.marks].append(rank)
+        peers: dict[tuple[int, int], list[int]] = defaultdict(list)
+        for rank, sighting in sorted(seen.items()):
+            peers[sighting.at.stage, sighting.at.marks].append(rank)
         found = []
-        for ranks in equals.values():
+        for ranks in peers.values():
             least = min(_position(seen[rank].at) for rank in ranks)
             last = [rank for rank in ranks if _position(seen[rank].at) == least]
-            if len(equals) == 1 or seen[last[0]].at.is_own_work:
+            if len(peers) == 1 or seen[last[0]].at.is_own_work:
                 found.append(last)
         if len(found) != 1 or len(found[0]) == size:
             return None

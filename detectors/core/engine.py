@@ -74,7 +74,7 @@ class Engine:
         self._requests: list[Decision] = []
         context = RuleContext(self.cluster, self.suspicions, policy, self.rules, self._deadline)
         self._views = add_rules(self.rules, context, codes or CodeBook(), self._requests.append)
-        self._heartbeats = next(one for one in self.rules if isinstance(one, HeartbeatRule))
+        self._heartbeats = next(rule for rule in self.rules if isinstance(rule, HeartbeatRule))
         self._started = False
         self._abstain_until = 0.0
 

@@ -98,12 +98,12 @@ class OpenIndex:
         self._leave(self._effects_on_job, jobs, name)
 
     @staticmethod
-    def _leave(table: dict[str, dict[str, None]], places: Iterable[str], name: str) -> None:
-        for place in places:
-            entries = table.get(place, {})
+    def _leave(table: dict[str, dict[str, None]], keys: Iterable[str], name: str) -> None:
+        for key in keys:
+            entries = table.get(key, {})
             entries.pop(name, None)
             if not entries:
-                table.pop(place, None)
+                table.pop(key, None)
 
     def of_job(self, job: str) -> list[str]:
         """Return the incidents that touch a job, or did."""
@@ -230,7 +230,11 @@ class IncidentStore:
     def restart_ordered(self, incident: Incident) -> bool:
         """Return whether a restart was ordered for the incident."""
         actions = self.recovery.actions
-        return any(actions[one].action == "restart" for one in incident.actions if one in actions)
+        return any(
+            actions[action_id].action == "restart"
+            for action_id in incident.actions
+            if action_id in actions
+        )
 
     def jobs_on_faulty_gpu(self, incident: Incident) -> dict[str, int]:
         """Return the incident's jobs that still use the node of its GPU, with their attempts."""
@@ -437,7 +441,11 @@ class IncidentStore:
             return []
         self.spares_moved = False
         decisions: list[Decision] = []
-        waiting = [one for one in self.open.values() if one.details.short_of_spares is not None]
+        waiting = [
+            incident
+            for incident in self.open.values()
+            if incident.details.short_of_spares is not None
+        ]
         draining = self._count_draining() if waiting else 0
         for incident in waiting:
             if self._is_still_wanted(incident) and not self.recovery.missing_spares(
@@ -450,7 +458,10 @@ class IncidentStore:
 
     def _count_draining(self) -> int:
         """Return the number of incidents whose nodes are being drained."""
-        return sum(one.response == "drain" and not one.held_back for one in self.open.values())
+        return sum(
+            incident.response == "drain" and not incident.held_back
+            for incident in self.open.values()
+        )
 
     def _is_still_wanted(self, incident: Incident) -> bool:
         """Return whether refused actions still apply: a job that runs again needs no restart."""
@@ -535,7 +546,9 @@ class IncidentStore:
         self._index.remove(incident)
         self.spares_moved = True
         if _is_blinding(incident):
-            self.recovery.guard.blind = any(_is_blinding(one) for one in self.open.values())
+            self.recovery.guard.blind = any(
+                _is_blinding(incident) for incident in self.open.values()
+            )
         if reason:
             because = f": {reason}" if reason not in incident.explanation else ""
             incident.explanation = f"{incident.explanation}; {state.value}{because}"
@@ -550,10 +563,14 @@ class IncidentStore:
         recovery = self.recovery
         if node is None or node in recovery.quarantined or recovery.guard.maintained((), [node]):
             return []
-        restarts = [recovery.actions[one] for one in incident.actions if one in recovery.actions]
+        restarts = [
+            recovery.actions[action_id]
+            for action_id in incident.actions
+            if action_id in recovery.actions
+        ]
         has_left = any(item.from_ == node for action in restarts for item in action.replace)
         others = self.open_on_node(node)
-        if not has_left or any(one.response in ("drain", "restart") for one in others):
+        if not has_left or any(other.response in ("drain", "restart") for other in others):
             return []
         reason = "nothing was found against it"
         event = OperatorEvent(kind="release", target=node, who="the replay", reason=reason)
@@ -562,8 +579,10 @@ class IncidentStore:
     def _drop_oldest(self) -> None:
         if len(self.incidents) < max(INCIDENTS_MAX, len(self.open) + INCIDENTS_MAX // 4):
             return
-        closed = [one for one in self.incidents.values() if one.state not in OPEN]
-        for incident in sorted(closed, key=lambda one: one.changed_t)[: INCIDENTS_MAX // 4]:
+        closed = [incident for incident in self.incidents.values() if incident.state not in OPEN]
+        for incident in sorted(closed, key=lambda incident: incident.changed_t)[
+            : INCIDENTS_MAX // 4
+        ]:
             del self.incidents[incident.id]
             self.past[incident.id] = None
             for key in incident.keys:
@@ -629,17 +648,23 @@ class IncidentStore:
         """Return all incidents as JSON-able data. `encoded`: open ones as `msgspec.Raw`."""
         encode = msgspec.json.Encoder().encode
         return [
-            msgspec.Raw(encode(one)) if encoded and name in self.open else msgspec.to_builtins(one)
-            for name, one in self.incidents.items()
+            msgspec.Raw(encode(incident))
+            if encoded and name in self.open
+            else msgspec.to_builtins(incident)
+            for name, incident in self.incidents.items()
         ]
 
     def restore(self, stored: list[Any]) -> None:
         """Read what `snapshot` returned."""
-        self.incidents = {one["id"]: msgspec.convert(one, Incident) for one in stored}
-        self.open = {one.id: one for one in self.incidents.values() if one.state in OPEN}
+        self.incidents = {record["id"]: msgspec.convert(record, Incident) for record in stored}
+        self.open = {
+            incident.id: incident for incident in self.incidents.values() if incident.state in OPEN
+        }
         for incident in self.open.values():
             self._index.update(incident)
-        self.by_key = {key: one.id for one in self.incidents.values() for key in one.keys}
+        self.by_key = {
+            key: incident.id for incident in self.incidents.values() for key in incident.keys
+        }
 
     def correct_states(self) -> None:
         """Correct the states of open incidents that an earlier version stored.

@@ -319,8 +319,8 @@ def _order_has_failed(facts: JobFacts) -> Finding | None:
         error = order.error or order.outcome.replace("_", " ")
         why = f"Its restart was ordered and failed ({error})"
         return Finding(Lifecycle.FAILED, "failed", why, advice)
-    fate = "accepted" if order.outcome == "done" else "ordered"
-    why = f"Its restart was {fate}, and no new attempt has started"
+    status = "accepted" if order.outcome == "done" else "ordered"
+    why = f"Its restart was {status}, and no new attempt has started"
     advice = f"look for it in the scheduler's queue, or {advice}"
     return Finding(Lifecycle.FAILED, "no_effect", why, advice)
 

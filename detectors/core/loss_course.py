@@ -75,7 +75,7 @@ class Trend:
             self._span_end = 2 ** ((self._span + 1) / SPANS_PER_DOUBLING)
             self._sum, self._count = 0.0, 0
             oldest = self._span - 3 * SPANS_PER_DOUBLING
-            self._spans = {span: one for span, one in self._spans.items() if span >= oldest}
+            self._spans = {span: totals for span, totals in self._spans.items() if span >= oldest}
             if step >= TREND_STEPS:
                 self._judge(step)
         self._sum += loss
@@ -109,7 +109,7 @@ class Trend:
     def _mean(self, doublings: int, reports: int) -> float:
         """Return the mean of the doubling that began so many ago; NaN with too few losses."""
         first = self._span - doublings * SPANS_PER_DOUBLING
-        spans = [self._spans.get(first + one, (0.0, 0)) for one in range(SPANS_PER_DOUBLING)]
+        spans = [self._spans.get(first + offset, (0.0, 0)) for offset in range(SPANS_PER_DOUBLING)]
         count = sum(count for _, count in spans)
         return sum(total for total, _ in spans) / count if count >= reports else math.nan
 

@@ -371,10 +371,12 @@ class Outages:
         if not shown.incident:
             return []
         is_observed = self._recovery.guard.mode(STANDING, [state.name], []) == "observe"
-        pages = shown.reason_code != RESTARTING and self._response() == "page" and not is_observed
+        should_page = (
+            shown.reason_code != RESTARTING and self._response() == "page" and not is_observed
+        )
         return [
             StandstillChange(
-                t=now, incident=shown.incident, job=state.name, standstill=shown, pages=pages
+                t=now, incident=shown.incident, job=state.name, standstill=shown, pages=should_page
             )
         ]
 

@@ -163,12 +163,12 @@ class Quorum:
     def most_hear(self, nodes: list[str], now: float) -> bool:
         """Return whether most witnesses receive heartbeats of most nodes now."""
         since = now - VIEW_FRESH_SECONDS
-        hearing = [
+        receiving = [
             witness
             for witness in self.witnesses
             if 2 * sum(self.hears(witness, node, since) for node in nodes) > len(nodes)
         ]
-        return len(hearing) >= self.needed
+        return len(receiving) >= self.needed
 
     def is_up(self, witness: str, now: float) -> bool:
         """Return whether a witness has published its view recently."""
@@ -284,8 +284,10 @@ class Quorum:
         for witness in self.witnesses:
             if witness in live:
                 continue
-            heard = sum(1 for node in nodes if self.hears(witness, node, ballot.opened))
-            if 2 * heard > len(nodes):
+            nodes_with_heartbeats = sum(
+                1 for node in nodes if self.hears(witness, node, ballot.opened)
+            )
+            if 2 * nodes_with_heartbeats > len(nodes):
                 opinions[witness] = Verdict.CLEAR.value
             elif self.is_up(witness, now) and now < ballot.opened + VETO_SECONDS:
                 wait = ballot.opened + VETO_SECONDS

@@ -92,7 +92,7 @@ class RankPositions:
         record.moved = record.dump is not None and record.dump != groups
         record.dump_t = record.dump_t if record.dump == groups else t
         record.dump = groups
-        record.groups |= {name: _without_transfers(one) for name, one in groups.items()}
+        record.groups |= {name: _without_transfers(position) for name, position in groups.items()}
 
     def add_timeout(self, rank: int, groups: dict[str, GroupRecord], t: float, now: float) -> None:
         """Add what a watchdog says in one of its two lines."""
@@ -122,9 +122,11 @@ class RankPositions:
 
     def lacks_timing(self) -> bool:
         """Return whether devices have unfinished work, and no record says what they started."""
-        groups = [one for record in self._records.values() for one in record.groups.values()]
-        return any(one.on_device and one.is_pending for one in groups) and all(
-            one.transferring is None for one in groups
+        groups = [
+            position for record in self._records.values() for position in record.groups.values()
+        ]
+        return any(position.on_device and position.is_pending for position in groups) and all(
+            position.transferring is None for position in groups
         )
 
     def head(self, groups: Groups, size: int) -> Head | None:
@@ -146,15 +148,17 @@ class RankPositions:
     def is_waiting(self, rank: int) -> bool:
         """Return whether a rank has an unfinished collective, or a stack that waits."""
         record = self._records.get(rank)
-        pending = record is not None and any(one.is_pending for one in record.groups.values())
+        pending = record is not None and any(
+            position.is_pending for position in record.groups.values()
+        )
         return pending or self.activity(rank) in WAITING
 
     # --- stacks ---
 
     def add_stacks(self, places: Iterable[StackPlace], of: Collection[int], t: float) -> None:
         """Add the places of a node's ranks. `of`: the ranks that run there."""
-        for place in places:
-            self._stacks.update((rank, (t, place)) for rank in place.ranks if rank in of)
+        for stack in places:
+            self._stacks.update((rank, (t, stack)) for rank in stack.ranks if rank in of)
 
     def activity(self, rank: int) -> str | None:
         """Return what a rank does by its stack; None: it was not asked."""
@@ -162,21 +166,23 @@ class RankPositions:
 
     def ranks_in(self, activity: str) -> list[int]:
         """Return the ranks whose stacks show an activity."""
-        return sorted(rank for rank, (_, one) in self._stacks.items() if one.activity == activity)
+        return sorted(
+            rank for rank, (_, stack) in self._stacks.items() if stack.activity == activity
+        )
 
     def odd_ranks(self, size: int) -> list[int]:
         """Return the few ranks whose stacks show work of their own while most others wait."""
         if self.is_moving():
             return []
         others = {
-            rank: place.activity
-            for rank, (_, place) in sorted(self._stacks.items())
-            if place.activity not in WAITING
+            rank: stack.activity
+            for rank, (_, stack) in sorted(self._stacks.items())
+            if stack.activity not in WAITING
         }
         clear = [rank for rank, activity in others.items() if activity not in UNCLEAR]
-        odd = clear or [rank for rank in others if not self.is_waiting(rank)]
-        is_few = len(odd) <= max(1, ODD_PART * size)
-        return odd if is_few and len(self._stacks) - len(odd) >= ENOUGH * size else []
+        outliers = clear or [rank for rank in others if not self.is_waiting(rank)]
+        is_few = len(outliers) <= max(1, ODD_PART * size)
+        return outliers if is_few and len(self._stacks) - len(outliers) >= ENOUGH * size else []
 
     def places(self, first: Collection[int]) -> list[tuple[int, str]]:
         """Return places in words, each with one of its ranks.
@@ -184,14 +190,16 @@ class RankPositions:
         Those of the ranks `first` lead, then come the rarest ones, and the commonest is last.
         """
         ranks: dict[tuple[str, ...], list[int]] = defaultdict(list)
-        for rank, (_, place) in sorted(self._stacks.items()):
-            ranks[place.frames].append(rank)
+        for rank, (_, stack) in sorted(self._stacks.items()):
+            ranks[stack.frames].append(rank)
         leading = set(first)
-        order = sorted(ranks.items(), key=lambda it: (leading.isdisjoint(it[1]), len(it[1]), it[1]))
+        order = sorted(
+            ranks.items(), key=lambda item: (leading.isdisjoint(item[1]), len(item[1]), item[1])
+        )
         shown = order if len(order) <= PLACES_SHOWN else [*order[: PLACES_SHOWN - 1], order[-1]]
         return [
-            (mine[0], f"{name_ranks(mine)}: {' < '.join(frames) or 'no answer'}")
-            for frames, mine in shown
+            (stack_ranks[0], f"{name_ranks(stack_ranks)}: {' < '.join(frames) or 'no answer'}")
+            for frames, stack_ranks in shown
         ]
 
     # --- RAS ---
@@ -206,7 +214,7 @@ class RankPositions:
 
         RAS counts no sends and receives, so in a pipeline it names one for each stage.
         """
-        last = [one for one in self._behind.values() if not one.waits]
+        last = [entry for entry in self._behind.values() if not entry.waits]
         return last[0] if len(last) == 1 and not self.is_moving() else None
 
 

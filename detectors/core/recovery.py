@@ -250,8 +250,8 @@ def _on_node(action: ActionName, node: str, cluster: ClusterState) -> PlannedAct
 
 def _snapshot(state: JobState, incidents: Iterable[Incident]) -> PlannedAction:
     """Plan a snapshot by the ranks that live; the agents write the copies of all others."""
-    current = (one for one in incidents if state.name in one.jobs)
-    dead = set().union(*(dead_ranks(one, state) for one in current))
+    current = (incident for incident in incidents if state.name in incident.jobs)
+    dead = set().union(*(dead_ranks(incident, state) for incident in current))
     ranks = tuple(sorted(set(range(state.size)) - dead))
     target = SnapshotTarget(job=state.name, attempt=state.attempt, ranks=ranks)
     return PlannedAction("snapshot", target, [state.name])
@@ -801,7 +801,7 @@ class Recovery:
         node = event.target
         self.fence += 1
         incident = self.nodes.release(node, self.fence, now) or next(
-            (one.id for one in reversed(incidents.values()) if node in one.nodes), ""
+            (incident.id for incident in reversed(incidents.values()) if node in incident.nodes), ""
         )
         for known in incidents.values():
             vacated = (known.details.members or ()) if is_commanded(known) else ()
@@ -813,7 +813,7 @@ class Recovery:
             self.spares.refill(node, incident)
         if not self.planner.moving_to(node):
             self.spares.give_back(node)
-        taken_out_by = [
+        removal_ids = [
             action.decision_id
             for action in self.actions.values()
             if action.action in ("quarantine", "drain") and action.node == node
@@ -826,7 +826,7 @@ class Recovery:
             target=NodeTarget(node=node),
             fence=self.fence,
             deadline_seconds=self.policy.action_deadline_seconds,
-            after=tuple(taken_out_by[-AFTER_MAX:]),
+            after=tuple(removal_ids[-AFTER_MAX:]),
             reason=f"released by {event.who}" + (f": {event.reason}" if event.reason else ""),
         )
 
@@ -839,7 +839,7 @@ class Recovery:
         is_first_in_start = state.attempt == first_attempt_in(start_of_attempt(state.attempt))
         if state.job.launcher and not is_first_in_start:
             return []
-        taken_out_t = {
+        removed_t = {
             action.node: action.t
             for action in self.actions.values()
             if action.action in ("quarantine", "drain")
@@ -847,7 +847,7 @@ class Recovery:
         return [
             node
             for node in sorted(self.nodes.out_of_service(state.node_ranks))
-            if now - taken_out_t.get(node, now) >= GIVEN_BACK_SECONDS
+            if now - removed_t.get(node, now) >= GIVEN_BACK_SECONDS
         ]
 
     # --- brakes ---
@@ -856,7 +856,7 @@ class Recovery:
         """Return when actions that are held back can be tried again; infinity: it is not known."""
         if self.guard.blind or self.guard.paused:
             return float("inf")
-        waits = all(self._in_maintenance(incidents.get(one)) for one in self.held)
+        waits = all(self._in_maintenance(incidents.get(incident_id)) for incident_id in self.held)
         return float("inf") if waits else self.guard.hold_until
 
     def no_longer_held(self, incidents: dict[str, Incident], now: float) -> list[Incident]:
@@ -866,13 +866,15 @@ class Recovery:
         """
         if now < self.retry_t(incidents):
             return []
-        waiting = [incidents[one] for one in self.held if one in incidents]
-        waiting = [one for one in waiting if one.state in OPEN]
-        free = [one for one in waiting if not self._in_maintenance(one)]
+        waiting = [incidents[incident_id] for incident_id in self.held if incident_id in incidents]
+        waiting = [incident for incident in waiting if incident.state in OPEN]
+        free = [incident for incident in waiting if not self._in_maintenance(incident)]
         if len(free) > RETRIES_AT_ONCE:
-            free = sorted(free, key=lambda one: one.response != "restart")[:RETRIES_AT_ONCE]
-        taken = {one.id for one in free}
-        self.held = {one.id: None for one in waiting if one.id not in taken}
+            free = sorted(free, key=lambda incident: incident.response != "restart")[
+                :RETRIES_AT_ONCE
+            ]
+        taken = {incident.id for incident in free}
+        self.held = {incident.id: None for incident in waiting if incident.id not in taken}
         return free
 
     def _in_maintenance(self, incident: Incident | None) -> bool:

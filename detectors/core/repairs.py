@@ -53,7 +53,9 @@ class Repairs:
     def cancel(self, name: str) -> None:
         """Forget the repair of a released node, or of an incident that was a false alarm."""
         self.wanted = {
-            node: one for node, one in self.wanted.items() if name not in (node, one.incident)
+            node: repair
+            for node, repair in self.wanted.items()
+            if name not in (node, repair.incident)
         }
 
     def advance(self, now: float) -> list[Action]:

@@ -86,60 +86,66 @@ def compare(
         size: number of ranks in the job.
     """
     pairs = list(_pairs(before, after))
-    wrong = [one for one in pairs if one.step == onset and one.rank in first_ranks]
+    wrong = [pair for pair in pairs if pair.step == onset and pair.rank in first_ranks]
     if not wrong:
         return None
-    changed = [one for one in pairs if one.differs and one.step >= onset]
-    step = min((one.step for one in changed), default=None)
-    changed = [one for one in changed if one.step == step]
+    changed = [pair for pair in pairs if pair.differs and pair.step >= onset]
+    step = min((pair.step for pair in changed), default=None)
+    changed = [pair for pair in changed if pair.step == step]
     # The norm of that step has the fault of any rank in it; a loss comes before the reduction.
-    sound = [
-        one
-        for one in pairs
-        if step is None or one.step < step or (one.step == step and one.is_loss and not one.differs)
-        if one.is_finite or one.share
+    healthy = [
+        pair
+        for pair in pairs
+        if step is None
+        or pair.step < step
+        or (pair.step == step and pair.is_loss and not pair.differs)
+        if pair.is_finite or pair.share
     ]
-    doubt = _other_samples(before, after) or _doubt(sound, changed)
-    repeated = sum(not one.share for one in sound)
-    if step is not None and not doubt and all(one.has_healed for one in changed):
-        ranks = tuple(one.rank for one in changed if one.is_loss)
+    caveat = _other_samples(before, after) or _doubt(healthy, changed)
+    repeated = sum(not pair.share for pair in healthy)
+    if step is not None and not caveat and all(pair.has_healed for pair in changed):
+        ranks = tuple(pair.rank for pair in changed if pair.is_loss)
         # A stage of a pipeline that has no loss spoils that of the last stage.
         have_loss = sum(step in steps and bool(steps[step].loss) for steps in after.values())
-        is_own = have_loss == size and any(one.step == step for one in sound)
+        is_own = have_loss == size and any(pair.step == step for pair in healthy)
         return Comparison(
             result="other", step=step, doubt="", repeated=repeated, ranks=ranks if is_own else ()
         )
     if step is not None:
-        doubt = doubt or f"step {step} was worse in the replay"
-    is_finite = all(math.isfinite(one.after) for one in wrong)
-    has_healed = is_finite and any(one.has_healed for one in wrong)
+        caveat = caveat or f"step {step} was worse in the replay"
+    is_finite = all(math.isfinite(pair.after) for pair in wrong)
+    has_healed = is_finite and any(pair.has_healed for pair in wrong)
     return Comparison(
-        result="other" if has_healed else "same", step=onset, doubt=doubt, repeated=repeated
+        result="other" if has_healed else "same", step=onset, doubt=caveat, repeated=repeated
     )
 
 
 def _pairs(before: Figures, after: Figures) -> Iterator[_Pair]:
     for rank in sorted(before.keys() & after.keys()):
         for step in sorted(before[rank].keys() & after[rank].keys()):
-            one = before[rank][step]
+            original = before[rank][step]
             other = after[rank][step]
             # Ranks that have no loss often report 0, which says nothing.
-            if one.loss and other.loss:
-                yield _Pair(step, rank, True, one.loss, other.loss)
-            if one.norm and other.norm:
-                yield _Pair(step, rank, False, one.norm, other.norm)
+            if original.loss and other.loss:
+                yield _Pair(step, rank, True, original.loss, other.loss)
+            if original.norm and other.norm:
+                yield _Pair(step, rank, False, original.norm, other.norm)
 
 
-def _doubt(sound: list[_Pair], changed: list[_Pair]) -> str:
+def _doubt(healthy: list[_Pair], changed: list[_Pair]) -> str:
     """Return why these figures do not show that the changed ones are computed reproducibly."""
-    if others := [one.share for one in sound if one.share]:
+    if others := [pair.share for pair in healthy if pair.share]:
         largest = max(others)
         size = f", by up to {largest:.1e} of their value" if math.isfinite(largest) else ""
-        count = f"{len(others)} of {len(sound)}"
+        count = f"{len(others)} of {len(healthy)}"
         return f"the job is not deterministic: {count} valid metrics differ{size}"
-    if not sound:
+    if not healthy:
         return "no valid metric shows whether the job is deterministic"
-    if changed and not any(one.is_loss for one in changed) and all(one.is_loss for one in sound):
+    if (
+        changed
+        and not any(pair.is_loss for pair in changed)
+        and all(pair.is_loss for pair in healthy)
+    ):
         return "no valid gradient norm shows whether the backward pass is deterministic"
     return ""
 

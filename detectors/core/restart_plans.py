@@ -112,10 +112,10 @@ class RestartPlanner:
                 that shared the node share the spare.
         """
         incident = causes[0]
-        replay = incident.details.replay
+        rerun = incident.details.replay
         suspects = self.suspects(state.name, now)
         # The node of a replay may well be healthy: without a spare, the job does not wait for one.
-        replayed = {replay.node} if replay and replay.node else set()
+        rerun_nodes = {rerun.node} if rerun and rerun.node else set()
         faulty = {node for cause in causes for node in still_faulty(cause)}
         vacated = {
             node
@@ -125,7 +125,7 @@ class RestartPlanner:
         out = self._nodes.out_of_service(state.node_ranks)
         unusable = faulty | vacated | out | (unfit - state.node_ranks.keys())
         shared = {**self._spares_of_other_jobs(state, incident), **(taken or {})}
-        moves = self._moves(state, unusable, suspects | replayed, incident.id, shared)
+        moves = self._moves(state, unusable, suspects | rerun_nodes, incident.id, shared)
         # Without a known spare, a suspect is left for a node that the scheduler has idle.
         staying = sorted((suspects & state.node_ranks.keys()) - moves.keys())
         idle = self._nodes.schedulers.idle.difference(unusable, suspects, moves.values())
@@ -137,10 +137,10 @@ class RestartPlanner:
             for slot in state.node_ranks[node]
         )
         placement = None
-        if state.job.launcher or suspects or not moves.keys() <= faulty | replayed:
+        if state.job.launcher or suspects or not moves.keys() <= faulty | rerun_nodes:
             allocation = {*state.node_ranks, *state.job.spares}
             # Launchers keep these out until their release, of which the node's agent tells them.
-            quarantined = faulty | replayed | (self._nodes.quarantined.keys() & allocation)
+            quarantined = faulty | rerun_nodes | (self._nodes.quarantined.keys() & allocation)
             placement = Placement(
                 moves={node: spare for node, spare in moves.items() if spare},
                 avoided=tuple(sorted((unusable & allocation) - quarantined)),
@@ -153,7 +153,7 @@ class RestartPlanner:
             )
         checked = tuple(sorted(spare for spare in moves.values() if spare in self._nodes.checks))
         rule = self._resume_rule(state.name, incident)
-        return RestartPlan(replace, rule, replay, placement, checked)
+        return RestartPlan(replace, rule, rerun, placement, checked)
 
     def _moves(
         self,

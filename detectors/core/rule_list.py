@@ -172,4 +172,6 @@ class RuleList(Events):
 def _overriding(method: str, rules: Sequence[Rule]) -> tuple[Rule, ...]:
     """Return the rules that have a method of their own under this name, each once."""
     default = getattr(Rule, method)
-    return tuple(one for one in dict.fromkeys(rules) if getattr(type(one), method) is not default)
+    return tuple(
+        rule for rule in dict.fromkeys(rules) if getattr(type(rule), method) is not default
+    )

@@ -161,11 +161,11 @@ class GpuIndex:
         if gpu is not None and node is not None and gpu.node != node:
             # The GPU was moved, or a node names another's: the report is about its own node.
             own = self._by_node.get(node, ())
-            gpu = next((one for one in own if one.uuid == uuid and one.merged is None), None)
+            gpu = next((gpu for gpu in own if gpu.uuid == uuid and gpu.merged is None), None)
         if gpu is not None:
             node = gpu.node
         if node is None and pci is not None:
-            fits = [one for (_, address), one in self._by_pci.items() if address == pci]
+            fits = [gpu for (_, address), gpu in self._by_pci.items() if address == pci]
             node = fits[0].node if len(fits) == 1 else None
         if node is None:
             return None
@@ -296,7 +296,7 @@ class JobState:
         ranks: dict[str, list[int]] = {}
         for rank, (node, _) in enumerate(job.slots):
             ranks.setdefault(node, []).append(rank)
-        self.node_ranks = {node: tuple(mine) for node, mine in ranks.items()}
+        self.node_ranks = {node: tuple(node_ranks) for node, node_ranks in ranks.items()}
 
     def begin(self, attempt: int, now: float) -> None:
         """Begin a new attempt: reset all progress."""
@@ -384,8 +384,10 @@ class JobState:
     def note_steps(self, steps: NodeSteps, now: float) -> None:
         """Apply steps for which `has_reached` holds, as `ClusterState.step` applies each."""
         reported = observed_t(steps.first, steps.shared, now)
-        each = steps.each
-        for rank, age, seconds in zip_longest(steps.ranks, each.age_s, each.step_s, fillvalue=0):
+        per_rank = steps.each
+        for rank, age, seconds in zip_longest(
+            steps.ranks, per_rank.age_s, per_rank.step_s, fillvalue=0
+        ):
             if steps.step > self.rank_step[rank]:
                 self.rank_step[rank] = steps.step
                 self.rank_began[rank] = reported - age - seconds
@@ -600,8 +602,8 @@ class ClusterState:
 
         They are the same where the job has all GPUs, or all that other jobs do not name.
         """
-        mine = {state.slots[rank][1] for rank in state.node_ranks[node]}
-        if mine != set(range(len(mine))):
+        job_gpus = {state.slots[rank][1] for rank in state.node_ranks[node]}
+        if job_gpus != set(range(len(job_gpus))):
             return False
         taken = {
             self.slot_of(other, rank)[1]
@@ -610,7 +612,7 @@ class ClusterState:
             for rank in other.node_ranks[node]
         }
         count = self.node[node].gpus if node in self.node else 0
-        return len(mine) < count and not mine | taken >= set(range(count))
+        return len(job_gpus) < count and not job_gpus | taken >= set(range(count))
 
     def rank_on(self, node: str, index: int | None, uuid: str | None = None) -> Subject:
         """Return the job and rank that run on a GPU, if they are known."""
@@ -713,13 +715,13 @@ class ClusterState:
         size = len(payload.slots or base.slots)
         reported = payload.groups or base.groups
         return {
-            name: tuple(tuple(one) for one in groups if all(0 <= rank < size for rank in one))
+            name: tuple(tuple(group) for group in groups if all(0 <= rank < size for rank in group))
             for name, groups in reported.items()
         }
 
     def _make_room(self) -> None:
         if len(self.jobs) >= JOBS_MAX:
-            names = eviction_candidates({name: one.reporter for name, one in self.jobs.items()})
+            names = eviction_candidates({name: job.reporter for name, job in self.jobs.items()})
             for name in [name for name in names if self.jobs[name].ended] or names[:1]:
                 del self.jobs[name]
 

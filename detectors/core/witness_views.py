@@ -88,16 +88,16 @@ class WitnessViews(Rule):
             elif state.progress_t > NEVER and not self._hangs.is_hung(state, now):
                 moving.append(state.name)
         since = now - self.policy.heartbeat_timeout / 2
-        quiet, unheard = self._arrivals.quiet(since), self._arrivals.unheard(since)
-        outsiders = self._outsiders(now)[: max(0, VIEW_NODES_MAX - len(unheard))]
+        quiet, never_seen = self._arrivals.quiet(since), self._arrivals.unheard(since)
+        outsiders = self._outsiders(now)[: max(0, VIEW_NODES_MAX - len(never_seen))]
         return WitnessView(
             witness=self.suspicions.witness,
             t=now,
             expires_seconds=self.policy.vote_seconds,
             quiet=tuple(self.cluster.nodes[row] for row in quiet[:VIEW_NODES_MAX]),
             quiet_count=len(quiet),
-            unheard=(*(self.cluster.nodes[row] for row in unheard[:VIEW_NODES_MAX]), *outsiders),
-            unheard_count=len(unheard) + len(outsiders),
+            unheard=(*(self.cluster.nodes[row] for row in never_seen[:VIEW_NODES_MAX]), *outsiders),
+            unheard_count=len(never_seen) + len(outsiders),
             late_count=len(self._silence.cases),
             known=self._arrivals.judged.count(1),
             abstains=self.suspicions.abstaining,
@@ -118,9 +118,9 @@ class WitnessViews(Rule):
         """
         cluster = self.cluster
         cluster.outsiders = {
-            node: heard_t
-            for node, heard_t in cluster.outsiders.items()
-            if node not in cluster.row and now - heard_t < OUTSIDER_SECONDS
+            node: heartbeat_t
+            for node, heartbeat_t in cluster.outsiders.items()
+            if node not in cluster.row and now - heartbeat_t < OUTSIDER_SECONDS
         }
         return list(cluster.outsiders)
 

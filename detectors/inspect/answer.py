@@ -100,7 +100,7 @@ class Answer:
         that any program could have written.
         """
         kinds_with_findings = {batch.kind for batch in self.batches if batch.findings}
-        doubts = []
+        caveats = []
         for batch in self.batches:
             has_findings = batch.kind in kinds_with_findings
             if has_findings and batch.kind != "kmsg":
@@ -109,10 +109,10 @@ class Answer:
                 if source.is_cut_off and not has_findings:
                     continue  # it has a warning already
                 if batch.kind == "kmsg" and not has_findings:
-                    doubts.append(program_report(source))
+                    caveats.append(program_report(source))
                 else:
-                    doubts.append(doubt(source, batch.kind, guessed=self.is_kind_guessed))
-        return list(dict.fromkeys(filter(None, doubts)))
+                    caveats.append(doubt(source, batch.kind, guessed=self.is_kind_guessed))
+        return list(dict.fromkeys(filter(None, caveats)))
 
 
 def is_unhealthy(found: Finding) -> bool:

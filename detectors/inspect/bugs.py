@@ -49,8 +49,8 @@ def analyze_despite_bugs(
 def describe_bug(name: str, kind: str, error: Exception) -> str:
     """Return one line about a bug in Outrider itself."""
     frames = extract_tb(error.__traceback__)
-    place = f"{Path(frames[-1].filename).name}:{frames[-1].lineno}" if frames else "?"
+    location = f"{Path(frames[-1].filename).name}:{frames[-1].lineno}" if frames else "?"
     return (
         f"{name}: was not analyzed (as {kind}): a bug in Outrider, not in the file"
-        f": {type(error).__name__} at {place}. Please report it with the lines that trigger it."
+        f": {type(error).__name__} at {location}. Please report it with the lines that trigger it."
     )

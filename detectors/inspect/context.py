@@ -234,7 +234,7 @@ class Context:
 
     def rank_at(self, node: str | None, gpu: int | None) -> int | None:
         """Return the rank that runs on a GPU of a node."""
-        return next((rank for rank, place in self.ranks.items() if place == (node, gpu)), None)
+        return next((rank for rank, slot in self.ranks.items() if slot == (node, gpu)), None)
 
     def rank_of_process(self, process: int) -> int | None:
         """Return the rank that the site's list of processes names (`rank 5`, `train rank=5`)."""
@@ -407,11 +407,11 @@ def _parts(rows: Any, file: str) -> list[Part]:
 
 def _ranks(rows: JsonObject, file: str) -> dict[int, tuple[str, int | None]]:
     ranks: dict[int, tuple[str, int | None]] = {}
-    for key, place in rows.items():
-        if not key.isdecimal() or not isinstance(place, list | tuple) or not place:
+    for key, slot in rows.items():
+        if not key.isdecimal() or not isinstance(slot, list | tuple) or not slot:
             raise InputError("must be a rank with [node, gpu]", file=file, key=f"ranks.{key}")
         ranks[int(key)] = (
-            str(place[0]),
-            place[1] if len(place) > 1 and isinstance(place[1], int) else None,
+            str(slot[0]),
+            slot[1] if len(slot) > 1 and isinstance(slot[1], int) else None,
         )
     return ranks

@@ -167,7 +167,7 @@ class Finding:
             "repair": self.repair,
         }
         if self.xids:
-            shown["xids"] = [mark.to_json() for mark in self.xids]
+            shown["xids"] = [xid.to_json() for xid in self.xids]
         shown["evidence"] = [line.to_json() for line in self.evidence[:EVIDENCE_MAX]]
         shown["explanation"] = self.explanation
         shown["state"] = self.state

@@ -107,7 +107,7 @@ def _with_one_name_each(by_kind: FindingsByKind) -> FindingsByKind:
     names = {candidate.subject.node for found in by_kind.values() for candidate in found}
     longest = HostNames()
     spellings: dict[str, list[str]] = {}
-    for name in sorted(filter(None, names), key=lambda one: (-len(one), one)):
+    for name in sorted(filter(None, names), key=lambda name: (-len(name), name)):
         host = longest.find(name) or name
         longest.add(host)
         spellings.setdefault(host, []).append(name)
@@ -189,17 +189,17 @@ def _join_parts(findings: list[Finding], context: Context) -> list[Finding]:
 
     The fault that explains the other names the finding.
     """
-    unplaced = [found for found in findings if _fits_several_machines(found, findings)]
+    ambiguous = [found for found in findings if _fits_several_machines(found, findings)]
     kept = _ByMachine()
     for found in sorted(findings, key=lambda found: (-found.severity, _precedence(found))):
-        if found.subject.node is None and found in unplaced:
+        if found.subject.node is None and found in ambiguous:
             continue
         position = kept.find(found, _is_about_same_part)
         if position is None:
             kept.add(found)
         else:
             kept.merge(position, found, found.explanation, context)
-    return kept.findings + unplaced
+    return kept.findings + ambiguous
 
 
 def _is_about_same_part(first: Finding, second: Finding) -> bool:
@@ -227,9 +227,9 @@ def _same_part(subject: Subject, other: Subject) -> bool:
 
     No name that both have may differ, and one of them must be finer than the machine.
     """
-    mine, others = subject.names(), other.names()
-    shared = [key for key in _PART_NAMES if key in mine and key in others]
-    return shared not in ([], ["node"]) and all(mine[key] == others[key] for key in shared)
+    own_names, others = subject.names(), other.names()
+    shared = [key for key in _PART_NAMES if key in own_names and key in others]
+    return shared not in ([], ["node"]) and all(own_names[key] == others[key] for key in shared)
 
 
 def _explains(part: Finding, job: Finding, context: Context) -> bool:

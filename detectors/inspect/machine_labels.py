@@ -168,7 +168,7 @@ class MachineLabels:
         for match in _HEADING.finditer(b"\n" + block):
             first += block.count(b"\n", counted, match.start())
             counted = match.start()
-            parts = (one.decode("utf-8", "replace") for one in match.groups(b""))
+            parts = (group.decode("utf-8", "replace") for group in match.groups(b""))
             host, command, file, title, tool = parts
             if tool in self._tools:
                 title = f"the report at line {first}"
@@ -206,10 +206,10 @@ class MachineLabels:
         """Return the nearest heading, or a later sentence that may name another machine."""
         self._reports += 1
         self._find_sentence(number, _LINES_ABOVE if self._reports <= _FLOOD else _LINES_IN_A_FLOOD)
-        place = bisect(self._numbers, number) - 1
-        heading = self._headings[place]
+        index = bisect(self._numbers, number) - 1
+        heading = self._headings[index]
         line, sentence = self._sentence
-        if line <= self._numbers[place] or heading.host in sentence.split():
+        if line <= self._numbers[index] or heading.host in sentence.split():
             return heading
         remote = _SSH.search(sentence)
         return MachineLabel(sentence, remote[1] if remote and "dmesg" in sentence else None)
@@ -274,9 +274,9 @@ def listed(names: dict[str, None]) -> str:
 
 def file_names(sources: Sequence[Source]) -> dict[Source, str]:
     """Return a name for the machine of each file: its stem, or its path if others share that."""
-    stems = {one: one.path.stem if one.path else "stdin" for one in sources}
+    stems = {source: source.path.stem if source.path else "stdin" for source in sources}
     counts = Counter(stems.values())
-    return {one: stem if counts[stem] == 1 else one.name for one, stem in stems.items()}
+    return {source: stem if counts[stem] == 1 else source.name for source, stem in stems.items()}
 
 
 def _of_prompt(host: str, command: str) -> MachineLabel:

@@ -33,7 +33,8 @@ def analyze(sources: Sequence[Source], context: Context) -> list[Finding]:
     _note_unknown_health(table, sources, found)
     _note_unplaced_losses(table, sources, context)
     broken = any(
-        one.fault.startswith("gpu.") and one.response in ("drain", "restart") for one in found
+        finding.fault.startswith("gpu.") and finding.response in ("drain", "restart")
+        for finding in found
     )
     # A broken GPU is why the others wait.
     return found if broken else found + find_hang(table, context) + _old_xids(table, context)
@@ -42,7 +43,7 @@ def analyze(sources: Sequence[Source], context: Context) -> list[Finding]:
 def _note_unknown_health(table: Table, sources: Sequence[Source], found: list[Finding]) -> None:
     """Warn of devices whose health is neither good nor a finding: -1, no number, a new code."""
     by_file = {source.file: source for source in sources}
-    shown = {line for one in found for line in one.evidence}
+    shown = {line for finding in found for line in finding.evidence}
     for device in table.gpus.values():
         for (measure, name), series in device.series.items():
             healthy = 0 if name.startswith(HEALTH_STATUS) else 1
@@ -75,7 +76,9 @@ def _fields(table: Table, context: Context) -> Iterator[Reported]:
         for (measure, name), series in device.series.items():
             if measure != "field" or series.last is None:
                 continue
-            before = next((one for one in reversed(series.values) if one != series.last), None)
+            before = next(
+                (value for value in reversed(series.values) if value != series.last), None
+            )
             text = f"metrics {name}: {series.last:.0f}"
             text += "" if before is None else f" after {before:.0f}"
             match = context.messages.find("report", text)
@@ -107,7 +110,7 @@ def _old_xids(table: Table, context: Context) -> list[Finding]:
 def _replayed(table: Table, context: Context) -> list[Finding]:
     """Return what the core's rules find for GPUs, ports, machines and their disks."""
     found = gpu_signals(table, context) + signals(table, context)
-    found.sort(key=lambda one: one[0].t)
+    found.sort(key=lambda item: item[0].t)
     if not found:
         return []
     recording = Recording(sorted({signal.node or "" for signal, _ in found}), context)
@@ -115,8 +118,10 @@ def _replayed(table: Table, context: Context) -> list[Finding]:
         recording.add(signal, line)
     return [
         # A page shows that a machine was booted, but not whether this was intended.
-        replace(one, response="watch", decisive=False) if one.fault == "node.reboot" else one
-        for one in recording.findings()
+        replace(finding, response="watch", decisive=False)
+        if finding.fault == "node.reboot"
+        else finding
+        for finding in recording.findings()
     ]
 
 

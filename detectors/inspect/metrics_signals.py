@@ -59,10 +59,10 @@ class _Machine:
 def signals(table: Table, context: Context) -> list[SignalLine]:
     """Return what agents would have reported of ports and machines, in order of time."""
     found = list(_pcie(table, context))
-    namesakes: dict[object, list[Device]] = defaultdict(list)
+    by_name: dict[object, list[Device]] = defaultdict(list)
     by_node: dict[str | None, list[Device]] = {node: [] for node in table.hosts}
     for port in table.ports.values():
-        namesakes[port.names.get("nic")].append(port)
+        by_name[port.names.get("nic")].append(port)
         by_node.setdefault(port.node, []).append(port)
     for node, ports in by_node.items():
         known = [part.nic or part.netdev for part in context.inventory if part.node in (node, None)]
@@ -70,7 +70,7 @@ def signals(table: Table, context: Context) -> list[SignalLine]:
         # The site's own list shows that an interface is hardware, but not that it has a cable.
         machine = _Machine(Node(node="", nics=dict.fromkeys([*filter(None, known), *cabled], "")))
         for port in ports:
-            peers = [other for other in namesakes[port.names.get("nic")] if other.node != node]
+            peers = [other for other in by_name[port.names.get("nic")] if other.node != node]
             _add_port(machine, port, peers, is_cabled=port.names.get("nic") in cabled)
         if host := table.hosts.get(node):
             for (measure, part), series in host.series.items():
@@ -85,7 +85,7 @@ def signals(table: Table, context: Context) -> list[SignalLine]:
             found += _modules(port, ports)
             if _port_key(port) not in machine.converter.virtual_interfaces:
                 found += _vanished(port, ports)
-    return sorted(found, key=lambda one: one[0].t)
+    return sorted(found, key=lambda item: item[0].t)
 
 
 def growth_per_second(port: Device, measure: str) -> float:
@@ -129,7 +129,7 @@ def gpu_signals(table: Table, context: Context) -> list[SignalLine]:
     for node, devices in nodes.items():
         found += _of_gpus(_machine_with(devices))
         found += _missing(node, devices, table, context)
-    return sorted(found, key=lambda one: one[0].t)
+    return sorted(found, key=lambda item: item[0].t)
 
 
 def _of_gpus(machine: _Machine) -> Iterator[SignalLine]:
@@ -248,18 +248,18 @@ def _modules(port: Device, ports: list[Device]) -> Iterator[SignalLine]:
     near = [port] if own else ports
     before: tuple[list[str], bool | None] | None = None
     at = {flag: {t for t, value, _ in series.points if value} for flag, series in flags.items()}
-    for t in sorted({t for one in near for t in one.seen_at()}):
-        standing = sorted(flag for flag, seen in at.items() if t in seen)
+    for t in sorted({t for series in near for t in series.seen_at()}):
+        active_flags = sorted(flag for flag, seen in at.items() if t in seen)
         up = _is_up_at(port, t)
-        if (standing, up) == before or (before is None and not standing):
+        if (active_flags, up) == before or (before is None and not active_flags):
             continue
-        before = standing, up
+        before = active_flags, up
         data: SignalData = {
-            "module_alarms": standing,
+            "module_alarms": active_flags,
             "up": up,
             "module": {"part": port.names.get("module")},
         }
-        series = flags[standing[0]] if standing else next(iter(flags.values()))
+        series = flags[active_flags[0]] if active_flags else next(iter(flags.values()))
         yield _port_signal(port, t, "port_counters", data), series.evidence()
 
 

@@ -359,7 +359,9 @@ def read_table(sources: Sequence[Source], context: Context) -> Table:
             if table.add(sample, t, number, line.strip()):
                 understood.add(host)
         source.is_understood = bool(understood)
-        if understood and (silent := [one for one in readers if one and one not in understood]):
+        if understood and (
+            silent := [reader for reader in readers if reader and reader not in understood]
+        ):
             source.note_gap(f"has no series that Outrider knows of {listed(dict.fromkeys(silent))}")
         if table.samples == before:
             raise InputError("holds no sample of a Prometheus page", file=source.name)

@@ -12,8 +12,8 @@ Condition = Callable[[Finding], bool]
 
 def report(found: Finding, decision: str, reason: str, context: Context) -> None:
     """Report what has become of a finding, and why."""
-    place = f" ({found.evidence[0].place})" if found.evidence else ""
-    context.explain(f"{found.fault}{place} {decision}: {reason}")
+    location = f" ({found.evidence[0].place})" if found.evidence else ""
+    context.explain(f"{found.fault}{location} {decision}: {reason}")
 
 
 def drop(

@@ -141,12 +141,14 @@ class Recording:
         """Return the machines as the site knows them, and the job that may run there."""
         context = self.context
         nodes = []
-        seats = []
+        slots = []
         for name in self.nodes:
-            mine = [part for part in context.inventory if part.node in (name, None)]
-            gpus = {part.index: part for part in mine if part.is_gpu and part.index is not None}
+            node_parts = [part for part in context.inventory if part.node in (name, None)]
+            gpus = {
+                part.index: part for part in node_parts if part.is_gpu and part.index is not None
+            }
             count = max([context.expected_gpus or GPUS, *(index + 1 for index in gpus)])
-            seats += [(name, index) for index in range(count)]
+            slots += [(name, index) for index in range(count)]
             node = Node(
                 node=name,
                 gpus=count,
@@ -158,10 +160,10 @@ class Recording:
         if context.no_job:
             return Fleet(nodes=tuple(nodes), witnesses=(WITNESS,))
         if context.ranks:
-            seats = [("", -1)] * (max(context.ranks) + 1)
+            slots = [("", -1)] * (max(context.ranks) + 1)
             for rank, (where, gpu) in context.ranks.items():
-                seats[rank] = (where, -1 if gpu is None else gpu)
-        job = Job(job=context.job_name or ASSUMED_JOB, slots=tuple(seats), limits=context.limits)
+                slots[rank] = (where, -1 if gpu is None else gpu)
+        job = Job(job=context.job_name or ASSUMED_JOB, slots=tuple(slots), limits=context.limits)
         return Fleet(nodes=tuple(nodes), jobs=(job,), witnesses=(WITNESS,))
 
     # --- from incidents to findings ---
@@ -170,16 +172,16 @@ class Recording:
         pieces = self._pieces(change)
         behind = [found for piece in pieces if (found := self._lines.get(piece.t))]
         healed = change.event == "resolved"
-        marks = self._marks(change, pieces)
+        xids = self._marks(change, pieces)
         asked = change.response
         if change.fault == "node.reboot" and asked == "restart" and self.context.job_name is None:
             asked = "page"  # whether a job ran there is not known
         judged = finding(
             change.fault,
             self._subject(change, [signal for signal, _ in behind]),
-            self._explanation(change, marks),
+            self._explanation(change, xids),
             evidence=[line for _, line in behind],
-            xids=marks,
+            xids=xids,
             culprit=cast(Culprit, change.culprit),
             response="watch" if healed else soften(cast(Response, asked), self.context),
             repair="none" if healed else cast(Repair, change.repair),
@@ -228,46 +230,42 @@ class Recording:
                 if signal.value == change.details.root and signal.pci == change.subject.pci
             ]
             codes = CodeBook(self.context.overrides)
-            gravest = max(
+            most_severe = max(
                 root, key=lambda signal: read_code(signal, codes).gravity, default=signals[0]
             )
-            subject |= Subject(link=gravest.link, switch=gravest.switch)
+            subject |= Subject(link=most_severe.link, switch=most_severe.switch)
         return subject
 
     def _marks(self, change: IncidentChange, pieces: list[Evidence]) -> list[XidMark]:
         """Return each code of each device once; only the cause is marked as root."""
         root = change.details.root
-        marks = dict[tuple[object, str | None], XidMark]()
+        xids = dict[tuple[object, str | None], XidMark]()
         for piece in pieces:
             if piece.kind not in ("xid", "sxid") or piece.t not in self._lines:
                 continue
             signal = self._lines[piece.t][0]
             is_root = piece.effect == "confirm" and signal.value == root
             key = (signal.value, signal.pci)
-            if isinstance(signal.value, int) and (key not in marks or is_root):
+            if isinstance(signal.value, int) and (key not in xids or is_root):
                 sxid = signal.kind == "sxid"
-                marks[key] = XidMark(xid=signal.value, pci=signal.pci, root=is_root, sxid=sxid)
-        if marks and isinstance(root, int) and not any(mark.root for mark in marks.values()):
+                xids[key] = XidMark(xid=signal.value, pci=signal.pci, root=is_root, sxid=sxid)
+        if xids and isinstance(root, int) and not any(xid.root for xid in xids.values()):
             # A 45 names a cause whose own line is not in the record.
-            unseen = XidMark(xid=root, pci=next(iter(marks.values())).pci, root=True)
-            return [unseen, *marks.values()]
-        return list(marks.values())
+            unseen = XidMark(xid=root, pci=next(iter(xids.values())).pci, root=True)
+            return [unseen, *xids.values()]
+        return list(xids.values())
 
-    def _explanation(self, change: IncidentChange, marks: list[XidMark]) -> str:
+    def _explanation(self, change: IncidentChange, xids: list[XidMark]) -> str:
         text = change.explanation.replace(UNNAMED_NODE, "this machine")
         text = text.replace(ASSUMED_JOB, "a job")
         flood = max(
-            (
-                self.code_lines.get((_kind(mark), mark.xid, mark.pci), 0)
-                for mark in marks
-                if mark.root
-            ),
+            (self.code_lines.get((_kind(xid), xid.xid, xid.pci), 0) for xid in xids if xid.root),
             default=0,
         )
         if flood > 2:
             text += f"; {flood} such lines are one event"
-        followed = sorted({mark.xid for mark in marks if not mark.root})
-        if followed and len(followed) < len({mark.xid for mark in marks}):
+        followed = sorted({xid.xid for xid in xids if not xid.root})
+        if followed and len(followed) < len({xid.xid for xid in xids}):
             text += f"; Xid {', '.join(map(str, followed))} followed from it"
         return text
 
@@ -315,5 +313,5 @@ def is_finding(change: IncidentChange) -> bool:
     return change.event in ("confirmed", "resolved") and not change.details.merged_into
 
 
-def _kind(mark: XidMark) -> str:
-    return "sxid" if mark.sxid else "xid"
+def _kind(xid: XidMark) -> str:
+    return "sxid" if xid.sxid else "xid"

@@ -74,9 +74,11 @@ def _sources_of(kind: str, batches: Sequence[Batch]) -> list[Source]:
 
 def _is_understood(batches: Sequence[Batch], *, is_kind_guessed: bool) -> bool:
     """Return whether any line has a known form. The guess of most kinds rests on such lines."""
-    doubtful = {"train_log", "metrics"} if is_kind_guessed else {"train_log", "metrics", "kmsg"}
+    uncertain_kinds = (
+        {"train_log", "metrics"} if is_kind_guessed else {"train_log", "metrics", "kmsg"}
+    )
     return any(
-        batch.kind not in doubtful or any(source.is_understood for source in batch.sources)
+        batch.kind not in uncertain_kinds or any(source.is_understood for source in batch.sources)
         for batch in batches
     )
 

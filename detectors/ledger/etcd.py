@@ -177,7 +177,7 @@ class EtcdLedger:
 
     async def put_votes(self, votes: list[Vote | WitnessView]) -> None:
         now = time.monotonic()
-        self._vote_lives = {key: one for key, one in self._vote_lives.items() if one[1] > now}
+        self._vote_lives = {key: entry for key, entry in self._vote_lives.items() if entry[1] > now}
         by_life: dict[float, list[Vote | WitnessView]] = {}
         for vote in votes:
             # The vote before may be under another key, and must not outlast this one there.
@@ -193,13 +193,20 @@ class EtcdLedger:
         lease = await self._lease_for_votes(seconds, time.monotonic())
         wrote = self.clock.monotonic()
         if len(votes) > SINGLE_VOTES_MAX:
-            writes = [{uuid.uuid4().hex: one} for one in etcd_replica.pack_votes(votes, wrote)]
+            writes = [
+                {uuid.uuid4().hex: packed} for packed in etcd_replica.pack_votes(votes, wrote)
+            ]
         else:
             writes = [
-                {f"{one.witness}/{one.key}": etcd_replica.pack_vote(one, wrote) for one in votes}
+                {
+                    f"{vote.witness}/{vote.key}": etcd_replica.pack_vote(vote, wrote)
+                    for vote in votes
+                }
             ]
         for values in writes:
-            puts = [self._put(self._key("vote", name), one, lease) for name, one in values.items()]
+            puts = [
+                self._put(self._key("vote", name), value, lease) for name, value in values.items()
+            ]
             _, revision = await self._etcd.transact([], puts)
             await self._follower.reach(revision)
 

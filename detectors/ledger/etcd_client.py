@@ -95,7 +95,7 @@ class Etcd:
         try:
             return await self._call(path, body)
         except LedgerError as error:
-            if not self._access.user or not any(one in str(error) for one in LOGIN_NEEDED):
+            if not self._access.user or not any(phrase in str(error) for phrase in LOGIN_NEEDED):
                 raise
         await self._log_in()
         return await self._call(path, body)
@@ -158,11 +158,11 @@ class Etcd:
             }
             reply = await self.call("/v3/kv/range", body)
             revision = revision or int(reply["header"]["revision"])
-            page = [_pair(item) for item in reply.get("kvs", [])]
-            pairs += page
+            chunk = [_pair(item) for item in reply.get("kvs", [])]
+            pairs += chunk
             if not reply.get("more"):
                 return sorted(pairs, key=lambda pair: pair.revision), revision
-            start = page[-1].key + "\0"
+            start = chunk[-1].key + "\0"
 
     async def transact(self, compare: list[JsonObject], then: list[JsonObject]) -> tuple[bool, int]:
         """Run a transaction. Return whether its comparisons held, and the new revision."""

@@ -88,7 +88,10 @@ class ChangesEntry(CommitEntry, frozen=True, tag="changes"):
 
     def completed(self, before: str) -> Commit:
         """Return the commit with its state. Raise ConflictError if `before` is another one."""
-        texts = (one if isinstance(one, str) else before[one[0] : one[1]] for one in self.pieces)
+        texts = (
+            piece if isinstance(piece, str) else before[piece[0] : piece[1]]
+            for piece in self.pieces
+        )
         state = STATE_CUT.join(texts).encode()
         if zlib.crc32(state) != self.checksum:
             raise ConflictError("state", "another commit has changed the council's state")
@@ -103,8 +106,10 @@ def commit_entry(commit: Commit, orders_above: int, database: sqlite3.Connection
     last = {write.incident: write for write in commit.incidents}
     unused = msgspec.Raw(b"null")
     writes = tuple(
-        one if one is last[one.incident] else msgspec.structs.replace(one, record=unused)
-        for one in commit.incidents
+        incident
+        if incident is last[incident.incident]
+        else msgspec.structs.replace(incident, record=unused)
+        for incident in commit.incidents
     )
     return ChangesEntry(
         msgspec.structs.replace(commit, council=None, incidents=writes),
@@ -232,7 +237,7 @@ def unpack_votes(value: bytes, now: float) -> list[Vote | WitnessView]:
     """Read a value of `pack_vote` or `pack_votes`. Raises as `unpack` does."""
     if not value.startswith(VOTES):
         return [unpack_vote(value, now)]
-    return [unpack_vote(one, now) for one in zlib.decompress(value[len(VOTES) :]).split(b"\n")]
+    return [unpack_vote(line, now) for line in zlib.decompress(value[len(VOTES) :]).split(b"\n")]
 
 
 def unpack_vote(value: bytes, now: float) -> Vote | WitnessView:
@@ -360,7 +365,7 @@ class Replica:
             statements.put_audit(database, list(entry.audit))
         match entry:
             case DeliveriesEntry(entries):
-                return [self._run(one, revision) for one in entries]
+                return [self._run(entry, revision) for entry in entries]
             case CommitEntry(commit):
                 if isinstance(entry, ChangesEntry):
                     commit = entry.completed(statements.council_state(database))

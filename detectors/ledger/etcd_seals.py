@@ -36,7 +36,7 @@ class Seals:
             return stored
         signed = stored[:-TAG_BYTES]
         tag = stored[-TAG_BYTES:]
-        if not any(hmac.compare_digest(_tag(one, key, signed), tag) for one in self._keys):
+        if not any(hmac.compare_digest(_tag(secret, key, signed), tag) for secret in self._keys):
             return None
         late = revision - int.from_bytes(signed[:REVISION_BYTES], "big")
         return signed[REVISION_BYTES:] if 0 < late <= REVISIONS_LATE_MAX else None

@@ -127,11 +127,11 @@ def updated_record(
 def read_records(stored: list[StoredIncident]) -> dict[str, IncidentRecord]:
     """Return stored records by incident, oldest first. `stored`: newest first."""
     records = {}
-    for one in reversed(stored):
+    for row in reversed(stored):
         try:
-            record = msgspec.json.decode(one.json, type=IncidentRecord)
+            record = msgspec.json.decode(row.json, type=IncidentRecord)
         except msgspec.ValidationError as error:
-            log.warning("incident_unreadable", incident=one.incident, error=str(error))
+            log.warning("incident_unreadable", incident=row.incident, error=str(error))
             continue
         records[record.incident] = record
     return records
@@ -143,7 +143,7 @@ def after_action(
     """Return what waits for approval after an action or its refusal."""
     on = f"job {action.job}" if action.job else f"node {action.node}" if action.node else ""
     this = WaitingAction(action=action.action, on=on)
-    actions = tuple(one for one in (waits.actions if waits else ()) if one != this)
+    actions = tuple(action for action in (waits.actions if waits else ()) if action != this)
     if action.needs_approval:
         actions = (*actions, this)
     return (

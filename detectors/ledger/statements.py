@@ -238,7 +238,9 @@ def put_votes(
     # Not `executemany`: after each row it waits for Python's lock, while it holds that of the file.
     for start in range(0, len(votes), VOTES_A_STATEMENT):
         some = votes[start : start + VOTES_A_STATEMENT]
-        rows = [(one.key, one.witness, encode_vote(one), now + one.expires_seconds) for one in some]
+        rows = [
+            (vote.key, vote.witness, encode_vote(vote), now + vote.expires_seconds) for vote in some
+        ]
         database.execute(
             "INSERT OR REPLACE INTO votes (key, witness, body, until) VALUES "  # noqa: S608
             + ", ".join(["(?, ?, ?, ?)"] * len(rows)),
@@ -371,9 +373,9 @@ def _raise_fence(database: sqlite3.Connection, commit: Commit) -> None:
 
 
 def _swap_verdict(database: sqlite3.Connection, verdict: VerdictWrite) -> None:
-    place = (verdict.subject, verdict.incarnation)
+    verdict_key = (verdict.subject, verdict.incarnation)
     found = database.execute(
-        "SELECT version FROM verdicts WHERE subject = ? AND incarnation = ?", place
+        "SELECT version FROM verdicts WHERE subject = ? AND incarnation = ?", verdict_key
     ).fetchone()
     version = found[0] if found else 0
     if version != verdict.version_before:
@@ -383,7 +385,7 @@ def _swap_verdict(database: sqlite3.Connection, verdict: VerdictWrite) -> None:
     database.execute(
         "INSERT OR REPLACE INTO verdicts (subject, incarnation, version, incident, fault, state)"
         " VALUES (?, ?, ?, ?, ?, ?)",
-        (*place, version + 1, verdict.incident, verdict.fault, verdict.state),
+        (*verdict_key, version + 1, verdict.incident, verdict.fault, verdict.state),
     )
 
 
@@ -714,7 +716,9 @@ def read_orders(
     orders = [
         msgspec.structs.replace(_order_decoder.decode(body), number=number) for number, body in rows
     ]
-    orders += [one.order for one in shared_orders(database, after, now) if node in one.nodes]
+    orders += [
+        shared.order for shared in shared_orders(database, after, now) if node in shared.nodes
+    ]
     return sorted(orders, key=lambda order: order.number)[:limit]
 
 

@@ -385,9 +385,9 @@ class CouncilView(msgspec.Struct):
     def standing(self, now: float, wall: float) -> dict[str, Standstill]:
         """Return the jobs that stand. `now`: the ledger's clock; `wall`: seconds since 1970."""
         return {
-            job: shifted(one.shown, wall - now)
-            for job, one in self.standstills.items()
-            if one.shown is not None
+            job: shifted(outage.shown, wall - now)
+            for job, outage in self.standstills.items()
+            if outage.shown is not None
         }
 
     def with_conditions(
@@ -410,8 +410,8 @@ class CouncilView(msgspec.Struct):
         in_queue = {job for job, condition in self.conditions.items() if condition.state in queued}
         return in_queue | {
             job
-            for job, one in self.standstills.items()
-            if one.shown is not None and now >= one.quiet_until
+            for job, outage in self.standstills.items()
+            if outage.shown is not None and now >= outage.quiet_until
         }
 
 
@@ -446,4 +446,4 @@ def read_view(kind: type[V], stored: Mapping[str, Any] | msgspec.Raw) -> V:
 
 def read_views(kind: type[V], stored: Iterable[Mapping[str, Any]]) -> list[V]:
     """Return a list of JSON objects as views."""
-    return [read_view(kind, one) for one in stored]
+    return [read_view(kind, record) for record in stored]

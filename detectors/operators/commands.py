@@ -260,7 +260,11 @@ def status(config: Path | None, as_json: bool, wait: float) -> int:
     while time.monotonic() < end:
         with contextlib.suppress(OutriderError):
             seen = read_view(StatusView, _client(config).get("/v1/status"))
-            if seen.leader and seen.deliverer and all(one.up for one in seen.witnesses.values()):
+            if (
+                seen.leader
+                and seen.deliverer
+                and all(witness.up for witness in seen.witnesses.values())
+            ):
                 break
         time.sleep(0.5)
     found = _client(config).get("/v1/status")
@@ -305,8 +309,8 @@ def incidents(
         found = client.get("/v1/incidents", state=state, limit=limit, since=begin, until=end)
         _note_limit(len(found), limit, since or until)
     if as_json:
-        for one in found:
-            click.echo(json.dumps(one))
+        for entry in found:
+            click.echo(json.dumps(entry))
         return 0
     from detectors.ledger.views import IncidentView, StatusView, read_view, read_views
     from detectors.operators.terminal_output import print_coverage, print_incident, print_incidents

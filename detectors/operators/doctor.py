@@ -517,7 +517,7 @@ class _Trial(msgspec.Struct):
 def try_heartbeat(member: Member, credential: AgentCredential, node: Node) -> CheckResult:
     """Send a signed heartbeat from the node's address, and ask the witness whether it arrived."""
     check = f"heartbeat {member.name}"
-    place = f"{member.address}:{member.heartbeat_port}/udp"
+    endpoint = f"{member.address}:{member.heartbeat_port}/udp"
     beat = Heartbeat(
         HEARTBEAT_VERSION, node.node, secrets.token_hex(8), 0, 0, 0.0, 0.0, credential.generation
     )
@@ -551,12 +551,12 @@ def try_heartbeat(member: Member, credential: AgentCredential, node: Node) -> Ch
     except (OSError, http.client.HTTPException, *UNREADABLE) as error:
         return CheckResult(check, "unknown", f"the witness could not be asked: {error}")
     if outcome == TRIAL_ACCEPTED:
-        return CheckResult(check, "ok", f"a trial heartbeat arrived at {place}")
+        return CheckResult(check, "ok", f"a trial heartbeat arrived at {endpoint}")
     if outcome is not None:
         fix = "copy the heartbeat key from a witness's machine, or enroll this node again"
-        return CheckResult(check, "fail", f"{place} refuses heartbeats: wrong {outcome}", fix)
-    fix = f"let UDP from this node through to {place}, and use the witness's configuration file"
-    return CheckResult(check, "fail", f"trial heartbeats to {place}: {reason}", fix)
+        return CheckResult(check, "fail", f"{endpoint} refuses heartbeats: wrong {outcome}", fix)
+    fix = f"let UDP from this node through to {endpoint}, and use the witness's configuration file"
+    return CheckResult(check, "fail", f"trial heartbeats to {endpoint}: {reason}", fix)
 
 
 def request_orders(member: Member, token: str, node: str) -> CheckResult:
@@ -828,7 +828,7 @@ def check_ports(checked: CheckedNode) -> Iterator[CheckResult]:
 
 
 def _check_agent_ports(agent: AgentSection, address: str) -> Iterator[CheckResult]:
-    place = f"{address}:{agent.udp_port}/udp"
+    endpoint = f"{address}:{agent.udp_port}/udp"
     metrics_address = address if agent.metrics_address == "node" else agent.metrics_address
     ports = {
         "agent.metrics_port": (metrics_address, agent.metrics_port, socket.SOCK_STREAM),
@@ -846,16 +846,16 @@ def _check_agent_ports(agent: AgentSection, address: str) -> Iterator[CheckResul
             time.sleep(0.1)
             answer = _probe(address, agent.udp_port)
     if answer == "reply":
-        yield CheckResult("agent port", "ok", f"{place}: an agent answers")
+        yield CheckResult("agent port", "ok", f"{endpoint}: an agent answers")
     elif agent.udp_port == 0:
         yield CheckResult("agent port", "unknown", "the agent chooses it at its start")
     elif errors:
         for key, error in errors.items():
             yield _port_failure("agent port", *ports[key][:2], error, key)
     elif answer == "refused":
-        yield CheckResult("agent port", "ok", f"{place}: no agent runs yet; its ports are free")
+        yield CheckResult("agent port", "ok", f"{endpoint}: no agent runs yet; its ports are free")
     else:
-        yield CheckResult("agent port", "warn", f"{place}: no answer and no refusal: a firewall")
+        yield CheckResult("agent port", "warn", f"{endpoint}: no answer and no refusal: a firewall")
 
 
 def _probe(address: str, port: int) -> Literal["reply", "refused", "none"]:

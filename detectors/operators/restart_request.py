@@ -103,15 +103,15 @@ def _follow(
 def _commanded(client: WitnessClient, job: str) -> set[str]:
     """Return the recent incidents that record operators' commands about a job."""
     return {
-        one.incident
-        for one in read_views(IncidentView, client.get("/v1/incidents"))
-        if one.fault == "job.planned_stop" and one.subject.job == job
+        incident.incident
+        for incident in read_views(IncidentView, client.get("/v1/incidents"))
+        if incident.fault == "job.planned_stop" and incident.subject.job == job
     }
 
 
 def _is_carried_out(incident: IncidentView, job: str) -> bool:
     """Return whether the restart was accepted; False: not yet. Raise OutriderError if it failed."""
-    line = next((one for one in reversed(incident.history) if one.action == "restart"), None)
+    line = next((entry for entry in reversed(incident.history) if entry.action == "restart"), None)
     if line is None:
         why = incident.explanation
     elif line.refused:

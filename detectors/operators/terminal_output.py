@@ -235,7 +235,7 @@ def print_incident(incident: IncidentView) -> None:
     # Ranks report one by one that they are restored; the last one counts.
     superseded = [line for line in incident.history if line.event == "restored"][:-1]
     for line in incident.history:
-        if not any(line is one for one in superseded):
+        if not any(line is old for old in superseded):
             _print_whole(Text(f"  {line.t - start:8.2f} s  {plain(_event_text(line))}"))
     for name, parts in (("detected in", incident.detection), ("whole outage", _outage(incident))):
         if parts:

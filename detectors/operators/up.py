@@ -141,7 +141,7 @@ def _enroll_host(config: Config) -> None:
         return
     path = Path(security.node_credential_file)
     kept = read_credentials(path) if path.exists() else ()
-    if all(one.node != host for one in kept):
+    if all(entry.node != host for entry in kept):
         replace_secret(path, credential_lines([*kept, security.issue(host)]))
 
 

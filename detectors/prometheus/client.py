@@ -186,10 +186,10 @@ class Store:
 
     def _failure(self, status: int, headers: Mapping[str, str], body: bytearray) -> StoreError:
         try:
-            said = msgspec.json.decode(body, type=Answer[msgspec.Raw]).error
+            error_text = msgspec.json.decode(body, type=Answer[msgspec.Raw]).error
         except UNREADABLE:
-            said = "" if b"<" in body[:20] else body[:200].decode(errors="replace")
-        text = f"status {status}: {said}" if said.strip() else f"status {status}"
+            error_text = "" if b"<" in body[:20] else body[:200].decode(errors="replace")
+        text = f"status {status}: {error_text}" if error_text.strip() else f"status {status}"
         if status in (401, 403):
             has_login = "authorization" in map(str.lower, self._headers())
             what = "refuses the login" if has_login else "needs a login, a token or a tenant"
@@ -201,7 +201,7 @@ class Store:
             hint = "; try it without the page's path" if urlsplit(self.name).path else ""
             text = f"has no Prometheus API at /api/v1 (status {status}){hint}"
             return self._error(text, "refused")
-        timed_out = "timed out" in said or "deadline" in said
+        timed_out = "timed out" in error_text or "deadline" in error_text
         if status in (429, 502) or (status == 503 and not timed_out):
             asked = headers.get("Retry-After", "")
             pause = min(float(asked), RETRY_AFTER_SECONDS_MAX) if asked.isdecimal() else 0.0

@@ -71,14 +71,16 @@ class GpuPresence:
         if t <= self._newest_t:
             return None  # these samples came late: the others of that time were counted before
         self._newest_t = t
-        places = {_place(gpu): gpu for gpu in gpus}
-        if not self._round or not places.keys().isdisjoint(self._round):
+        by_identity = {_place(gpu): gpu for gpu in gpus}
+        if not self._round or not by_identity.keys().isdisjoint(self._round):
             self._previous = self._round
             self._round = {}
             self._starts.append(t)
-        self._round |= places
+        self._round |= by_identity
         steady = [
-            gpu for place, gpu in self._round.items() if place in (self._previous or self._round)
+            gpu
+            for identity, gpu in self._round.items()
+            if identity in (self._previous or self._round)
         ]
         if len(steady) >= len(self._complete):
             self._complete = steady

@@ -56,7 +56,7 @@ class Gpu:
 
     def one(self, measure: str) -> Track | None:
         """Return the first track of a measure."""
-        return next((one for one in self.tracks if one.channel.measure == measure), None)
+        return next((track for track in self.tracks if track.channel.measure == measure), None)
 
     def has_new_labels_at(self, t: float) -> bool:
         """Return whether series other than those of Xids begin in the scrape at `t`."""
@@ -133,7 +133,7 @@ class GpuSignals:
             with_gauges, is_partial: see `NodeSignals.read`.
         """
         gpus = list(self.gpus.values())
-        scrapes = sorted({t for gpu in gpus for one in gpu.tracks for t, _ in one.points})
+        scrapes = sorted({t for gpu in gpus for track in gpu.tracks for t, _ in track.points})
         first_points = [
             track.points[0]
             for gpu in gpus
@@ -153,7 +153,7 @@ class GpuSignals:
             if not is_partial:
                 gpu.first_complete_scrapes = (*gpu.first_complete_scrapes, *first)[:2]
             # An Xid comes before the counters of its scrape, as it does from the kernel.
-            for track in sorted(gpu.tracks, key=lambda one: one.channel.form is not Form.XID):
+            for track in sorted(gpu.tracks, key=lambda track: track.channel.form is not Form.XID):
                 if track.channel.form is Form.XID:
                     yield from self._xids(gpu, track, [] if is_partial else times, boots)
                 elif track.channel.measure in _FLAGS:
@@ -254,10 +254,12 @@ class GpuSignals:
     def _counter(self, gpu: Gpu, track: Track, boots: list[float]) -> Iterator[Reading]:
         channel = track.channel
         kind, name, more = GPU_COUNTERS[channel.measure]
-        place = {"ecc": {"where": channel.part}, "nvlink": {"link": channel.part}}.get(kind, {})
+        part_fields = {"ecc": {"where": channel.part}, "nvlink": {"link": channel.part}}.get(
+            kind, {}
+        )
         pending = gpu.one("remap_pending") if channel.measure == "remap_uncorrected" else None
         for t, grown, text in track.growth(boots):
-            data: SignalData = {**more, **place, name: int(track.total)}
+            data: SignalData = {**more, **part_fields, name: int(track.total)}
             if grown and pending and (waits := dict(pending.points).get(t)) is not None:
                 data["pending"] = waits  # a collector reads both at once
             signal = self._signal(gpu.labels, t, kind, data)
@@ -271,7 +273,7 @@ class GpuSignals:
                 for a GPU that is neither hot nor throttled, so a state without one of them is
                 reported only if it names a fault by itself.
         """
-        gauges = [one for one in gpu.tracks if one.channel.form is Form.GPU_GAUGE]
+        gauges = [track for track in gpu.tracks if track.channel.form is Form.GPU_GAUGE]
         by_time: dict[float, SignalData] = {}
         for track in gauges:
             measure, factor = track.channel.measure, track.channel.factor
@@ -319,7 +321,7 @@ class GpuSignals:
         if track is None:
             return
         most = _largest(gpu.one("pcie_width_max"))
-        peers = [width for one in gpus if (width := _largest(one.one("pcie_width")))]
+        peers = [width for gpu in gpus if (width := _largest(gpu.one("pcie_width")))]
         gpu.widest = most or max(gpu.widest, median(peers) if peers else 0.0)
         for t, value in track.points:
             if value and value != track.value:

@@ -40,16 +40,16 @@ def name_conflict(piece: Iterable[Series], *, is_raw: bool = True) -> str:
     Args:
         is_raw: the samples are as they were scraped, and not the steps of a range query.
     """
-    places: dict[Hashable, dict[Hashable, list[Series]]] = defaultdict(lambda: defaultdict(list))
+    by_device: dict[Hashable, dict[Hashable, list[Series]]] = defaultdict(lambda: defaultdict(list))
     boots = []
     for series in piece:
         if series.metric.get("__name__", "").lower() == "node_boot_time_seconds":
             boots.append(series)
-        for place, identity in _identities(series):
-            places[place][identity].append(series)
+        for device, identity in _identities(series):
+            by_device[device][identity].append(series)
     if len(boots) > 1:
-        places["boot"] = _by_boot_time(boots)
-    for identities in places.values():
+        by_device["boot"] = _by_boot_time(boots)
+    for identities in by_device.values():
         if len(identities) < 2:
             continue
         groups = list(identities.values())

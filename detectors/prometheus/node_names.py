@@ -168,9 +168,9 @@ class NodeNames:
     def doubts(self, nodes: set[str]) -> list[str]:
         """Return where the labels of some nodes disagree, and what settles it."""
         return [
-            f"Labels disagree on {host_list(own)}: {doubt}. If the names are wrong, choose a label"
-            " with --node-label or node_label, or one cluster with --selector or selector."
-            for doubt, names in sorted(self._resolved().doubts.items())
+            f"Labels disagree on {host_list(own)}: {conflict}. If the names are wrong, choose a"
+            " label with --node-label or node_label, or one cluster with --selector or selector."
+            for conflict, names in sorted(self._resolved().doubts.items())
             if (own := sorted(names & nodes))
         ]
 
@@ -291,8 +291,8 @@ class _Resolution:
         for source in sorted(sources, key=taken.__getitem__):
             node = self._take(source, taken[source])
             if self._spelled(best[source].name) != node and not best[source].is_missing:
-                doubt = "the same GPU UUIDs have several names, and count as one machine"
-                self.doubts[doubt].add(node)
+                conflict = "the same GPU UUIDs have several names, and count as one machine"
+                self.doubts[conflict].add(node)
         self._note_exporters_names(taken)
         self._aliases = _unique(
             (name.lower(), self._nodes[source])
@@ -413,7 +413,7 @@ def _with_same_gpus(sources: Iterable[_Source]) -> list[list[_Source]]:
     """Group sources that have most of their GPUs in common. One GPU that was moved joins none."""
     groups: list[list[_Source]] = []
     groups_of: dict[str, list[int]] = defaultdict(list)
-    for source in sorted(sources, key=lambda one: -len(one.uuids)):
+    for source in sorted(sources, key=lambda candidate: -len(candidate.uuids)):
         common = Counter(number for uuid in source.uuids for number in groups_of[uuid])
         for number, count in common.most_common(1):
             if 2 * count > len(groups[number][0].uuids):
@@ -443,7 +443,7 @@ def _by_nodename(own: list[Series], nodes: Mapping[str, str]) -> Iterator[tuple[
 
     def node_at(t: float) -> str:
         at = bisect_left(times, t)
-        return min(timeline[max(at - 1, 0) : at + 1], key=lambda one: abs(one[0] - t))[1]
+        return min(timeline[max(at - 1, 0) : at + 1], key=lambda point: abs(point[0] - t))[1]
 
     for series in own:
         parts: dict[str, list[tuple[float, str]]] = defaultdict(list)

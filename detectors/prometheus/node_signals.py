@@ -117,11 +117,11 @@ class NodeSignals:
         """Whether more samples may give a signal even if they are like the last ones."""
         newest = max((track.read_t for track in self._tracks.values()), default=0.0)
         is_starting = newest - last_before(self._boots, newest) < LINKS_UP_SECONDS + BOOT_SECONDS
-        return is_starting or any(one.is_unsettled for one in self._exporters.values())
+        return is_starting or any(exporter.is_unsettled for exporter in self._exporters.values())
 
     def old_xids(self) -> list[tuple[GpuLabels, int]]:
         """Return the GPUs that showed an Xid from their first sample on: its age is unknown."""
-        return [one for exporter in self._exporters.values() for one in exporter.old_xids]
+        return [xid for exporter in self._exporters.values() for xid in exporter.old_xids]
 
     def undated_xids(self) -> dict[Channel, int]:
         """Return the codes of `old_xids` that are still shown, by the channel of their gauge."""
@@ -153,7 +153,7 @@ class NodeSignals:
         by_form: dict[Form, list[Track]] = {form: [] for form in Form}
         for track in self._tracks.values():
             by_form[track.channel.form].append(track)
-        found = [one for track in by_form[Form.BOOT] for one in self._booted(track)]
+        found = [reading for track in by_form[Form.BOOT] for reading in self._booted(track)]
         for exporter in self._exporters.values():
             found += exporter.read(self._boots, with_gauges=with_gauges, is_partial=is_partial)
         found += self._all_ports(by_form)
@@ -166,7 +166,7 @@ class NodeSignals:
             found += self._sensor(track)
         for track in self._tracks.values():
             track.end_piece()
-        return sorted(found, key=lambda one: one.signal.t)
+        return sorted(found, key=lambda reading: reading.signal.t)
 
     def _load(self, piece: Iterable[Series]) -> None:
         """Give each track its new samples."""
@@ -270,7 +270,9 @@ class NodeSignals:
             return True
         for track in properties.values():
             track.value = next((x for _, x in reversed(track.points) if x is not None), track.value)
-        known = {measure: one.value for measure, one in properties.items() if one.value is not None}
+        known = {
+            measure: track.value for measure, track in properties.items() if track.value is not None
+        }
         if rdma and is_ipoib(name, known):
             return False
         rates = (
@@ -431,12 +433,12 @@ class NodeSignals:
 
     def _conditions(self, tracks: list[Track]) -> Iterator[Reading]:
         """Yield all failure conditions of a Kubernetes node whenever one of them changes."""
-        samples = [(t, value, one) for one in tracks for t, value in one.points]
+        samples = [(t, value, track) for track in tracks for t, value in track.points]
         for t, value, track in sorted(samples, key=lambda sample: sample[0]):
             if value is None or bool(value) == bool(track.value):
                 continue
             track.value = value
-            failed = ", ".join(one.channel.part for one in tracks if one.value)
+            failed = ", ".join(track.channel.part for track in tracks if track.value)
             signal = Signal(
                 t=t,
                 kind="node_report",

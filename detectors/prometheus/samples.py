@@ -33,12 +33,14 @@ class SampleReader:
         """Return the samples as they were scraped. Series of other targets may be among them."""
         span = f"[{math.ceil(end - start)}s]"
         names = sorted({metric.name for metric in metrics})
-        places = [[*device_matchers(labels), *place] for place in _places(targets)]
+        selectors = [
+            [*device_matchers(labels), *target_matchers] for target_matchers in _places(targets)
+        ]
         if self._takes_patterns is not False:
             pattern = f"__name__=~{one_of(names)}"
             try:
                 found = await self._ask(
-                    (labels.selector("", [pattern, *x]) for x in places), span, end
+                    (labels.selector("", [pattern, *x]) for x in selectors), span, end
                 )
             except StoreError as error:
                 if self._takes_patterns or error.trouble != "too_large":
@@ -48,7 +50,7 @@ class SampleReader:
                     self._takes_patterns = True
                     return found
         found = await self._ask(
-            (labels.selector(name, x) for name in names for x in places), span, end
+            (labels.selector(name, x) for name in names for x in selectors), span, end
         )
         if found and self._takes_patterns is None:
             self._takes_patterns = False
@@ -69,4 +71,7 @@ def _places(targets: Iterable[Target]) -> Iterator[list[str]]:
         alike[tuple(name for name, _ in target.labels)].append(target)
     for names, own in alike.items():
         values = ({target.labels[at][1] for target in own} for at in range(len(names)))
-        yield [f"{name}=~{one_of(each)}" for name, each in zip(names, values, strict=True)]
+        yield [
+            f"{name}=~{one_of(label_values)}"
+            for name, label_values in zip(names, values, strict=True)
+        ]

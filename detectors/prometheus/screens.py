@@ -212,17 +212,17 @@ class _Queries:
         counts = f"count_over_time({selector}[{self._seconds}s])"
         outline = f"sum {by} (count_over_time({selector}[{OUTLINE_HOURS}h]))"
         is_of_gpus = metric.channel.exporter == "gpus"
-        each = f"sum {self._labels.by_target('gpu', *UUID_LABELS)} ({counts})"
+        per_gpu = f"sum {self._labels.by_target('gpu', *UUID_LABELS)} ({counts})"
         yield Screen(
             f"scrapes of {metric.name}",
             metric,
-            f"max {by} ({each})" if is_of_gpus else f"sum {by} ({counts})",
+            f"max {by} ({per_gpu})" if is_of_gpus else f"sum {by} ({counts})",
             "gap",
             counts_samples=True,
             outline=outline,
         )
         if metric.channel.measure in PRESENCE:
-            gpus = f"sum {by} ({each}) / max {by} ({each})"
+            gpus = f"sum {by} ({per_gpu}) / max {by} ({per_gpu})"
             yield Screen("GPUs", metric, gpus, counts_samples=True, outline=outline)
 
     def of_load(self, metric: Metric, limits: GpuLimits) -> Screen | None:

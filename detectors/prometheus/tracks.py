@@ -130,11 +130,11 @@ class Track:
         """
         known = [(t, value) for t, value in self.points if value is not None]
         measure = self.channel.measure
-        lively = True
+        is_changing = True
         for at, (t, value) in enumerate(known):
             before = self.value
             is_edge = at + 1 == len(known) or known[at + 1][1] != value
-            if value == before and not lively and not is_edge:
+            if value == before and not is_changing and not is_edge:
                 self.t = t
                 continue
             # How a counter that always grows did so within a gap is not known.
@@ -150,10 +150,10 @@ class Track:
             if before is not None and not is_back and not is_unknown:
                 grown = value - before if value >= before else value * (measure in _FROM_ZERO)
             self.total += grown
-            lively = grown > 0
+            is_changing = grown > 0
             yield t, grown, self.quote(value, before)
 
 
 def last_before(times: list[float], t: float) -> float:
     """Return the last of some sorted times that is not after `t`; minus infinity if none."""
-    return next((one for one in reversed(times) if one <= t), -math.inf)
+    return next((sampled_t for sampled_t in reversed(times) if sampled_t <= t), -math.inf)

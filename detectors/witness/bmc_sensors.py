@@ -168,7 +168,7 @@ class BmcSensors:
         listed = await self._get(node, "/redfish/v1/Chassis", Collection)
         for member in listed.members[:MEMBERS_MAX]:
             chassis = await self._get(node, member.path, _Chassis)
-            place = member.path.rstrip("/").rpartition("/")[2]
+            member_name = member.path.rstrip("/").rpartition("/")[2]
             # The deprecated resources come first, because each takes one request.
             links: dict[SensorPart, Link | None] = {
                 "fan": chassis.thermal or chassis.thermal_subsystem,
@@ -181,7 +181,7 @@ class BmcSensors:
                 units = await self._members(node, parts.fans or parts.power_supplies)
                 groups = (*parts.redundancy, *parts.fan_redundancy, *parts.power_supply_redundancy)
                 for name, problem in (*_problems(units, ""), *_problems(groups, "redundancy ")):
-                    yield _Sensor(part, f"{place[:30]} {name}"), problem
+                    yield _Sensor(part, f"{member_name[:30]} {name}"), problem
 
     async def _members(
         self, node: str, parts: tuple[_Component | None, ...] | Link

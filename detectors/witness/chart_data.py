@@ -76,11 +76,15 @@ class RankWork:
 
     def add_others(self, steps: NodeSteps) -> None:
         """Add the ranks of steps to the column that `add` has made for another rank."""
-        each = steps.each
-        if each.compute_s:
-            work = list(map(add, each.compute_s, each.data_s) if each.data_s else each.compute_s)
+        per_rank = steps.each
+        if per_rank.compute_s:
+            work = list(
+                map(add, per_rank.compute_s, per_rank.data_s)
+                if per_rank.data_s
+                else per_rank.compute_s
+            )
         else:
-            work = [max(0.0, seconds) for seconds in map(sub, each.step_s, each.wait_s)]
+            work = [max(0.0, seconds) for seconds in map(sub, per_rank.step_s, per_rank.wait_s)]
         if not self.columns:
             return
         last = self.columns[-1]
@@ -146,7 +150,7 @@ class GaugeSeries:
     def add(self, wall: float, data: SignalData) -> None:
         """Add a reading."""
         values = (finite(data.get(name)) for name in GAUGES)
-        self._values.extend([wall, *(math.nan if one is None else one for one in values)])
+        self._values.extend([wall, *(math.nan if value is None else value for value in values)])
         del self._values[: -SAMPLES_MAX * (1 + len(GAUGES))]
 
     def columns(self) -> dict[str, list[float | None]]:

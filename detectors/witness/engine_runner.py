@@ -201,7 +201,9 @@ class EngineRunner:
         if self.store is None:
             return
         kept = self.store.recall()
-        in_ledger = {one.key: self.read_job(one) for one in controls if one.kind == "job"}
+        in_ledger = {
+            control.key: self.read_job(control) for control in controls if control.kind == "job"
+        }
         for job in kept:
             name = str(job.job)
             other = in_ledger.get(name)
@@ -329,7 +331,10 @@ class EngineRunner:
             return False
         if decisions:
             self._add_decisions(decisions, now, of_signal=True)
-            restarts = (isinstance(one, Vote) and one.response == "restart" for one in decisions)
+            restarts = (
+                isinstance(decision, Vote) and decision.response == "restart"
+                for decision in decisions
+            )
             if signal.kind in EVENTS and any(restarts):
                 self._unsaved.add(signal.node)
         return True
@@ -392,7 +397,7 @@ class EngineRunner:
         launch, attempt = _start_of(signal)
         known = self.jobs.get(signal.job)
         if known is None and len(self._job_signals) >= JOBS_MAX:
-            reporters = {name: one.node for name, one in self._job_signals.items()}
+            reporters = {name: signal.node for name, signal in self._job_signals.items()}
             self.forget_job(eviction_candidates(reporters)[0])
         before = self._job_signals.get(signal.job)
         epochs = _epochs_after(signal, before)

@@ -85,12 +85,16 @@ class FleetCoverage:
     def _gaps(
         self, node: str, excused: Container[str], now: float, wall_offset: float
     ) -> tuple[Gap, ...]:
-        heard = self._recent.heard.get(node)
-        if heard is not None and now - heard <= SILENT_SECONDS:
+        heartbeat_t = self._recent.heard.get(node)
+        if heartbeat_t is not None and now - heartbeat_t <= SILENT_SECONDS:
             return self._reported.get(node, _UNREPORTED)
-        if heard is not None:
+        if heartbeat_t is not None:
             gaps: tuple[Gap, ...] = (
-                Gap(kinds=_ALL, reason="its heartbeats stopped", since=round(heard + wall_offset)),
+                Gap(
+                    kinds=_ALL,
+                    reason="its heartbeats stopped",
+                    since=round(heartbeat_t + wall_offset),
+                ),
             )
         elif self.store_gaps is not None:
             gaps = self.store_gaps(node)

@@ -108,7 +108,7 @@ class HeartbeatReceiver:
         if has_more or rate * shortest <= 1:
             self.start(loop)
             return
-        fitting = (one for one in READ_PAUSE_SECONDS if rate * one <= READ_TOGETHER)
+        fitting = (pause for pause in READ_PAUSE_SECONDS if rate * pause <= READ_TOGETHER)
         self._pause_until(loop, next_multiple(loop.time(), max(fitting, default=shortest)))
 
     def close(self) -> None:

@@ -63,12 +63,12 @@ class BatchDecoder:
             msgspec.MsgspecError: the body is not a batch of signals, or has values that JSON lacks.
         """
         if len(body) < LARGE_BYTES or _KIND_JOB not in body:
-            return [self._with_slots(one) for one in _checked(decode_batch(body))]
+            return [self._with_slots(signal) for signal in _checked(decode_batch(body))]
         fields = _split(body)
         large = {
-            index: one.pop("data")
-            for index, one in enumerate(fields)
-            if one.get("kind") == _JOB and len(one.get("data", b"")) >= LARGE_BYTES
+            index: entry.pop("data")
+            for index, entry in enumerate(fields)
+            if entry.get("kind") == _JOB and len(entry.get("data", b"")) >= LARGE_BYTES
         }
         signals = _checked(decode_batch(msgspec.msgpack.encode(fields)))
         return [

@@ -174,7 +174,7 @@ class JobAssembler:
             floor = job.attempt + 1 if job is not None and counts_on else 0
             job = self._jobs[signal.job] = _Membership(world, start, launch, floor, signal.node)
             while len(self._jobs) > JOBS_MAX:
-                reporters = {name: one.reporter for name, one in self._jobs.items()}
+                reporters = {name: job.reporter for name, job in self._jobs.items()}
                 del self._jobs[eviction_candidates(reporters)[0]]
         self._jobs.move_to_end(signal.job)
         job.update(signal.node, members, attempt - start)

@@ -159,7 +159,7 @@ def _read_report(node: str, signal: Signal, before: JobReport | None) -> JobRepo
     if slots is None:
         slots = _NO_SLOTS
     elif not isinstance(slots, Slots):
-        slots = Slots(one for one in _pairs(slots) if isinstance(one[0], str))
+        slots = Slots(pair for pair in _pairs(slots) if isinstance(pair[0], str))
     nodes = slots.nodes
     if before is not None and before.nodes is not nodes and before.nodes == nodes:
         nodes = before.nodes  # one set for all nodes of a job
@@ -182,4 +182,6 @@ def _integer(raw: object) -> int:
 def _pairs(raw: Any) -> list[tuple[Any, Any]]:
     if not isinstance(raw, list | tuple):
         return []
-    return [(one[0], one[1]) for one in raw if isinstance(one, (list, tuple)) and len(one) == 2]
+    return [
+        (pair[0], pair[1]) for pair in raw if isinstance(pair, (list, tuple)) and len(pair) == 2
+    ]

@@ -127,7 +127,7 @@ class EventFilter:
         """Give one event to the council, or the list of votes on one fault. Raise as it does."""
         fresh = event if isinstance(event, list) else [event]
         if self._poison:  # a name costs more than most events
-            fresh = [one for one in fresh if _event_name(one) not in self._poison]
+            fresh = [event for event in fresh if _event_name(event) not in self._poison]
         if not fresh:
             return []
         try:
@@ -164,18 +164,20 @@ class RecentSignals:
             signal.kind == "snapshot" and signal.data.get("state") != "committed"
         ):
             return
-        place = (signal.job, signal.kind, str(signal.data.get("fence")))
-        self._newest.pop(place, None)
-        self._newest[place] = signal
+        signal_key = (signal.job, signal.kind, str(signal.data.get("fence")))
+        self._newest.pop(signal_key, None)
+        self._newest[signal_key] = signal
         if len(self._newest) > RECENT_MAX:
-            places = eviction_candidates({key: one.node for key, one in self._newest.items()})
-            for old in places[: 1 + RECENT_MAX // 100]:  # several, because the search is slow
+            evictable = eviction_candidates(
+                {key: signal.node for key, signal in self._newest.items()}
+            )
+            for old in evictable[: 1 + RECENT_MAX // 100]:  # several, because the search is slow
                 del self._newest[old]
 
     def forget(self, job: str) -> None:
         """Forget a job that ended."""
-        for place in [place for place in self._newest if place[0] == job]:
-            del self._newest[place]
+        for signal_key in [signal_key for signal_key in self._newest if signal_key[0] == job]:
+            del self._newest[signal_key]
 
     def all(self) -> list[Signal]:
         """Return all signals, oldest first."""
@@ -414,8 +416,8 @@ class Leader:
         if self.backlog:
             return now
         deadline = self._council.next_deadline() if self._council is not None else None
-        look = now + LOOK_SECONDS
-        return look if deadline is None else max(now + 0.005, min(deadline, look))
+        next_check_t = now + LOOK_SECONDS
+        return next_check_t if deadline is None else max(now + 0.005, min(deadline, next_check_t))
 
     def _step_down(self) -> None:
         if self._council is not None:
@@ -451,7 +453,7 @@ class Leader:
         self.backlog = VoteBacklog()
         self._advanced_t = None
         self._in_force = stored_commands(stored)
-        self._signals = {f"recent {at}": one for at, one in enumerate(self._recent.all())}
+        self._signals = {f"recent {at}": event for at, event in enumerate(self._recent.all())}
         self._council = council
         self.refusal = ""
         log.info("leads", term=self.term, fence=fence, restored=state.council is not None)
@@ -564,8 +566,10 @@ class Leader:
 
     async def _read_results(self, effects: dict[str, ResultDetail]) -> list[ActionResult]:
         """Return new outcomes of actions; a snapshot whose effect was seen is done."""
-        found = [one for one in await self._ledger.results() if one.decision_id not in effects]
-        if any(one.decision_id not in self._actions for one in found):
+        found = [
+            result for result in await self._ledger.results() if result.decision_id not in effects
+        ]
+        if any(result.decision_id not in self._actions for result in found):
             # A dead row that was requeued.
             self._actions = await self._unreported_rows() | self._actions
         return found + [
@@ -633,7 +637,8 @@ class Leader:
     def _after_commit(self, writes: LedgerWrites, turn: Turn) -> None:
         """Take over what was committed, count it and log it."""
         verdicts = self._state.verdicts | {
-            (one.subject, one.incarnation): one.version_before + 1 for one in writes.verdicts
+            (verdict.subject, verdict.incarnation): verdict.version_before + 1
+            for verdict in writes.verdicts
         }
         claims = {
             spare: owner
@@ -727,18 +732,20 @@ def state_to_store(state: CouncilState, in_force: InForce) -> StoredState:
     incidents = state.get("incidents", [])
     suspected = set(state.get("doubted", ()))
     closed = [
-        one["id"]
-        for one in incidents
-        if isinstance(one, dict)
-        and one.get("state") in ("resolved", "refuted")
-        and suspected.isdisjoint(one.get("keys", ()))
+        incident["id"]
+        for incident in incidents
+        if isinstance(incident, dict)
+        and incident.get("state") in ("resolved", "refuted")
+        and suspected.isdisjoint(incident.get("keys", ()))
     ]
     dropped = dict.fromkeys(closed[: max(0, len(closed) - CLOSED_KEPT)])
     if dropped:
         recovery = state["recovery"]
-        actions = [one for one in recovery.get("actions", ()) if one[1] not in dropped]
+        actions = [entry for entry in recovery.get("actions", ()) if entry[1] not in dropped]
         stored["incidents"] = [
-            one for one in incidents if not isinstance(one, dict) or one["id"] not in dropped
+            incident
+            for incident in incidents
+            if not isinstance(incident, dict) or incident["id"] not in dropped
         ]
         stored["past"] = [*state.get("past", ()), *dropped][-PAST_MAX:]
         stored["recovery"] = {**recovery, "actions": actions}

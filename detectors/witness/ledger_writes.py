@@ -171,8 +171,8 @@ class LedgerWrites:
             record = self.records[incident]
             if incident in self._to_notify or not record.standstills:
                 continue
-            if (place := self._paged.get(incident)) is not None:
-                self.outbox[place] = webhook_bodies.with_standstills(self.outbox[place], record)
+            if (index := self._paged.get(incident)) is not None:
+                self.outbox[index] = webhook_bodies.with_standstills(self.outbox[index], record)
                 continue
             row = webhook_bodies.standstill_row(record, self.now, self.fence, self._wall)
             record = record.with_time("page", record.times.get("page", self.now))
@@ -285,18 +285,18 @@ class LedgerWrites:
         record = self.records.get(change.incident)
         if record is None or record.state not in OPEN:
             return
-        standstills = dict(record.standstills)
-        before = standstills.pop(change.job, None)
+        outages = dict(record.standstills)
+        before = outages.pop(change.job, None)
         found = change.standstill
         self._hold_launchers(change, before)
         if before is None and (found is None or found.reason_code == RESTARTING):
             return
         if found is None:
-            record = msgspec.structs.replace(record, standstills=standstills)
+            record = msgspec.structs.replace(record, standstills=outages)
             self._write(record, "standstill_over", {"reason": change.job}, t=change.t)
             return
         found = shifted(found, self._wall - self.now)
-        record = msgspec.structs.replace(record, standstills={**standstills, change.job: found})
+        record = msgspec.structs.replace(record, standstills={**outages, change.job: found})
         if change.pages and (before is None or before.reason_code != found.reason_code):
             record = msgspec.structs.replace(record, stood=found.reason_code)
             self._standing[change.incident] = None
@@ -330,9 +330,9 @@ class LedgerWrites:
 
     def _verdict(self, change: IncidentChange) -> None:
         subject = str(change.subject)
-        place = (subject, change.details.incarnation)
-        version = self._versions.get(place, self._state.verdicts.get(place, 0))
-        self._versions[place] = version + 1
+        verdict_key = (subject, change.details.incarnation)
+        version = self._versions.get(verdict_key, self._state.verdicts.get(verdict_key, 0))
+        self._versions[verdict_key] = version + 1
         self.verdicts.append(
             VerdictWrite(
                 subject=subject,

@@ -246,5 +246,5 @@ def job_state(
 def heartbeat_ages(recent: RecentState) -> Iterable[Reading]:
     """Yield the age of nodes' newest heartbeats; in a large fleet, of those with the oldest."""
     now = recent.now()
-    for node, heard in heapq.nsmallest(NODES_MAX, recent.heard.items(), key=itemgetter(1)):
-        yield "outrider_heartbeat_age_seconds", (node,), round(now - heard, 2)
+    for node, heartbeat_t in heapq.nsmallest(NODES_MAX, recent.heard.items(), key=itemgetter(1)):
+        yield "outrider_heartbeat_age_seconds", (node,), round(now - heartbeat_t, 2)

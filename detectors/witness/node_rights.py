@@ -285,7 +285,7 @@ class NodeRights:
         if self._jobs.get(job) is not known:
             retried = list(others)
         elif len(others) <= RETRIED_AT_ONCE_MAX:  # a report changes nothing for signals of others
-            retried = [other for other, its in others.items() if its.reports]
+            retried = [other for other, other_state in others.items() if other_state.reports]
         else:
             return
         for other in retried:
@@ -340,10 +340,10 @@ class NodeRights:
 
     def _make_room(self, node: str, job: str, now: float) -> bool:
         """Return whether a node may report a job, if need be in place of one that is over."""
-        mine = self._reported_by.get(node)
-        if mine is None or job in mine or len(mine) < JOBS_OF_NODE_MAX:
+        own_reports = self._reported_by.get(node)
+        if own_reports is None or job in own_reports or len(own_reports) < JOBS_OF_NODE_MAX:
             return True
-        for name, reported_t in mine.items():
+        for name, reported_t in own_reports.items():
             if now - reported_t < JOB_COUNTS_SECONDS:
                 break
             if name not in self._jobs or self._is_over(name):
@@ -367,11 +367,11 @@ class NodeRights:
         name = str(signal.job)
         report = self._reports.setdefault(name, JobReports()).add(node, signal)
         self._reports.move_to_end(name)
-        mine = self._reported_by.setdefault(node, OrderedDict())
-        mine[name] = now
-        mine.move_to_end(name)
-        if len(mine) > JOBS_OF_NODE_MAX:
-            self._forget(node, next(iter(mine)))
+        own_reports = self._reported_by.setdefault(node, OrderedDict())
+        own_reports[name] = now
+        own_reports.move_to_end(name)
+        if len(own_reports) > JOBS_OF_NODE_MAX:
+            self._forget(node, next(iter(own_reports)))
         if len(self._reports) > JOBS_MAX:
             self._reports.popitem(last=False)
         return report
@@ -421,7 +421,7 @@ class NodeRights:
         if is_needed and self._is_missing(awaited, reports) and not is_late:
             return False
         others = (report.nodes - members).difference(assigned, (node,))
-        missing = [one for one in others if self._is_missing(one, reports)]
+        missing = [other for other in others if self._is_missing(other, reports)]
         if missing:
             self._awaited[name] = missing[0]
         agreeing = len(others) + 1 - len(missing)

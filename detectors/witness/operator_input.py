@@ -67,24 +67,32 @@ def read_commands(controls: list[Control], before: InForce) -> tuple[list[Comman
     These are single commands, and lasting ones that began, ended, or were given again by someone
     else or for another reason.
     """
-    commands = [Command(_event(one.kind, one), one) for one in controls if one.kind in ONCE]
-    in_force = {(one.kind, one.key): one for one in controls if one.kind in LASTING}
-    ends = {(ENDS[one.kind], one.key): one for one in controls if one.kind in ENDS}
-    for place, end in ends.items():
+    commands = [
+        Command(_event(control.kind, control), control)
+        for control in controls
+        if control.kind in ONCE
+    ]
+    in_force = {
+        (control.kind, control.key): control for control in controls if control.kind in LASTING
+    }
+    ends = {
+        (ENDS[control.kind], control.key): control for control in controls if control.kind in ENDS
+    }
+    for control_key, end in ends.items():
         # Otherwise the end was written and the command itself is about to be deleted.
-        if place not in in_force or in_force[place].number > end.number:
+        if control_key not in in_force or in_force[control_key].number > end.number:
             commands.append(Command(_event(end.kind, end), end))
-    for place, control in before.items():
-        if place not in in_force and place not in ends:
+    for control_key, control in before.items():
+        if control_key not in in_force and control_key not in ends:
             origin = EXPIRED if control.kind == "maintenance" else Origin()
             expired = replace(control, body=encode_body(origin))
             commands.append(Command(_event(LASTING[control.kind].end, expired)))
-    for place, control in in_force.items():
-        known = before.get(place)
+    for control_key, control in in_force.items():
+        known = before.get(control_key)
         if (
             known is None
             or known.body != control.body
-            or (place in ends and control.number > ends[place].number)
+            or (control_key in ends and control.number > ends[control_key].number)
         ):
             commands.append(Command(_event(LASTING[control.kind].begin, control)))
     return commands, in_force

@@ -70,12 +70,12 @@ class OrderBoard:
         new = await self._ledger.shared_orders(before) if position != before else []
         now = self._ledger.clock.monotonic()
         self._own |= dict.fromkeys(nodes, position)
-        self._shared = [one for one in self._shared if one.until > now]
-        for one in new:
-            if one.order.number <= position:  # a later one comes with the next call
-                until = now + (one.keep_seconds or 0.0)
-                self._shared.append(_SharedOrder(one.order, frozenset(one.nodes), until))
-                nodes.update(one.nodes)
+        self._shared = [shared for shared in self._shared if shared.until > now]
+        for added in new:
+            if added.order.number <= position:  # a later one comes with the next call
+                until = now + (added.keep_seconds or 0.0)
+                self._shared.append(_SharedOrder(added.order, frozenset(added.nodes), until))
+                nodes.update(added.nodes)
         self._position = position
         for node in nodes:
             _wake(self._waiting.get(node, ()))
@@ -95,7 +95,7 @@ class OrderBoard:
             if not reads_ranges and any(name in LATER_ORDERS for name, _ in orders):
                 self._offers[node] = (after, offers + 1)
                 if offers >= OFFERS_MAX:
-                    orders = [one for one in orders if one[0] not in LATER_ORDERS]
+                    orders = [entry for entry in orders if entry[0] not in LATER_ORDERS]
             if orders or loop.time() >= until:
                 return b"[" + b",".join(body for _, body in orders) + b"]"
             if position == self._position:  # else an order may have come during the read
@@ -111,9 +111,9 @@ class OrderBoard:
             return [(order.order, _encode(order, reads_ranges)) for order in orders]
         now = self._ledger.clock.monotonic()
         return [
-            (one.order.order, one.json(reads_ranges))
-            for one in self._shared
-            if one.order.number > after and node in one.nodes and one.until > now
+            (shared.order.order, shared.json(reads_ranges))
+            for shared in self._shared
+            if shared.order.number > after and node in shared.nodes and shared.until > now
         ][:ANSWER_MAX]
 
     async def wait(self, node: str, seconds: float) -> None:

@@ -124,7 +124,7 @@ class PrometheusWatch:
         self._with_agent = with_agent
         self._observe = observe
         self._codes = codes or CodeBook()
-        self._nodes = {one.node: _Node(NodeSignals(one.node, one)) for one in fleet.nodes}
+        self._nodes = {entry.node: _Node(NodeSignals(entry.node, entry)) for entry in fleet.nodes}
         #: The last number of each screen for each target; None before the first reading.
         self._numbers: dict[str, dict[Target, float]] | None = None
         #: Nodes that a screen has marked, and those that were never read.
@@ -148,8 +148,8 @@ class PrometheusWatch:
         self._names = NodeNames(fleet.nodes, self._names.node_label)
         self._names_due = -math.inf
         self._nodes = {
-            one.node: self._nodes.get(one.node) or _Node(NodeSignals(one.node, one))
-            for one in fleet.nodes
+            entry.node: self._nodes.get(entry.node) or _Node(NodeSignals(entry.node, entry))
+            for entry in fleet.nodes
         }
         # No screen marks a node whose series were there before it joined.
         self._unread |= dict.fromkeys(sorted((self._fleet - before) & self._seen))
@@ -412,9 +412,13 @@ def _newest(readings: list[Reading]) -> list[Reading]:
 
     The rules take rates from the times at which signals arrive.
     """
-    sampled = [one for one in readings if one.is_count or one.signal.kind == "gpu_state"]
-    older = set(map(id, sampled)) - {id(x) for x in {one.level: one for one in sampled}.values()}
-    return [one for one in readings if id(one) not in older]
+    sampled = [
+        reading for reading in readings if reading.is_count or reading.signal.kind == "gpu_state"
+    ]
+    older = set(map(id, sampled)) - {
+        id(x) for x in {reading.level: reading for reading in sampled}.values()
+    }
+    return [reading for reading in readings if id(reading) not in older]
 
 
 def _listed(names: set[str]) -> str:

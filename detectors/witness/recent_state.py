@@ -252,10 +252,10 @@ class RecentState:
 
     def on_heartbeats(self, beats: Iterable[Heartbeat]) -> None:
         """Note heartbeats that were received together."""
-        now, heard, boots = self._clock.monotonic(), self.heard, self._boots
+        now, heartbeat_times, boots = self._clock.monotonic(), self.heard, self._boots
         for beat in beats:
             if (known := boots.get(beat.node)) is not None and known[0] == beat.boot:
-                heard[beat.node] = now
+                heartbeat_times[beat.node] = now
             else:
                 self.on_heartbeat(beat.node, beat.boot)
 
@@ -350,8 +350,8 @@ class RecentState:
     def busy_spares(self) -> set[str]:
         """Return the spares of the configuration on which a job runs."""
         spares = set(self.fleet.spares)
-        running = (one for one in self.jobs.values() if spares and one.state == "running")
-        return {node for one in running for node, _ in one.slots if node in spares}
+        running = (job for job in self.jobs.values() if spares and job.state == "running")
+        return {node for job in running for node, _ in job.slots if node in spares}
 
     def is_running(self, job: str) -> bool:
         """Return whether running ranks of a job send signals to this witness."""
@@ -360,8 +360,8 @@ class RecentState:
 
     def is_silent(self, node: str) -> bool:
         """Return whether a node sends no heartbeats; one not heard yet may, right after a start."""
-        heard = self.heard.get(node, self.started_t)
-        return self._clock.monotonic() - heard >= SILENT_SECONDS
+        heartbeat_t = self.heard.get(node, self.started_t)
+        return self._clock.monotonic() - heartbeat_t >= SILENT_SECONDS
 
     def is_gone(self, job: str) -> bool:
         """Return whether a job no longer runs on the nodes where its ranks were."""
@@ -420,9 +420,11 @@ class RecentState:
 
     def _evict(self) -> None:
         """Drop one history, if possible not that of a running job."""
-        names = eviction_candidates({name: one.reporter for name, one in self.jobs.items()})
+        names = eviction_candidates({name: job.reporter for name, job in self.jobs.items()})
         histories = (self.jobs[name] for name in names)
-        idle = (one.job for one in histories if not one.slots or one.ended_t is not None)
+        idle = (
+            history.job for history in histories if not history.slots or history.ended_t is not None
+        )
         history = self.jobs.pop(next(idle, names[0]))
         if history.ended_t is None:
             self._running_evicted_t = self._clock.monotonic()
@@ -612,8 +614,8 @@ class RecentState:
             self._add_errors(self._clock.wall(), signal)
         readings = self._readings.setdefault(signal.node, {})
         part = (signal.nic, signal.port, signal.mount) if signal.gpu is None else signal.gpu
-        place = (signal.kind, part)
-        if place not in readings:
+        part_key = (signal.kind, part)
+        if part_key not in readings:
             if signal.node in self._watched:
                 has_space = len(readings) < WATCHED_READINGS_MAX
             else:
@@ -621,4 +623,4 @@ class RecentState:
             if not has_space:
                 return
             self._readings_count += 1
-        readings[place] = (self._clock.wall(), signal)
+        readings[part_key] = (self._clock.wall(), signal)

@@ -145,7 +145,7 @@ class Witness:
         self.name = name
         self.member = _member(config, name)
         self.section = config.get(WitnessSection)
-        self.names = tuple(one.name for one in self.section.members)
+        self.names = tuple(member.name for member in self.section.members)
         agent = config.get(AgentSection)
         policy = site_policy(config)
         fleet = config.get(FleetSection).fleet(self.names)
@@ -205,13 +205,13 @@ class Witness:
         ]
         self.prometheus: PrometheusWatch | None = None
         if (prometheus := config.get(PrometheusSection)).url:
-            heard = self.recent_state.heard
+            heartbeat_times = self.recent_state.heard
             self.prometheus = PrometheusWatch(
                 prometheus,
                 fleet,
                 policy.gpu_slow_ratio,
                 self.clock,
-                heard,
+                heartbeat_times,
                 self.engine.observe,
                 codes,
                 policy.gpu_hot_celsius,
@@ -566,11 +566,11 @@ class Witness:
         """Return what `outrider status --json` shows."""
         incidents = await self.ledger.incidents()
         controls = await self.ledger.controls()
-        still_open = [one for one in incidents if one.state in OPEN]
+        still_open = [incident for incident in incidents if incident.state in OPEN]
         leader = await self.ledger.holder("leader")
         council = read_leader_state((await self.ledger.leader_state()).council)
         jobs = await self.pages.leader_history.job_statuses(council)
-        states = self._node_states((one.view() for one in still_open), council)
+        states = self._node_states((incident.view() for incident in still_open), council)
         refused = self.pages.refused
         if self.receiver is not None:
             refused = self.receiver.refused + refused + self.rights.refused
@@ -589,10 +589,10 @@ class Witness:
             spares=states.free_spares(),
             jobs=jobs,
             training=Training.of(jobs.values()),
-            incidents=dict(Counter(one.state for one in incidents)),
+            incidents=dict(Counter(incident.state for incident in incidents)),
             open=[
-                operators.with_approval(one, self._policy)
-                for one in still_open[:STATUS_INCIDENTS_MAX]
+                operators.with_approval(incident, self._policy)
+                for incident in still_open[:STATUS_INCIDENTS_MAX]
             ],
             paused=any(control.kind == "pause" for control in controls),
             pause=operators.pause_of(controls),
@@ -717,7 +717,7 @@ def _member(config: Config, name: str) -> Member:
     section = config.get(WitnessSection)
     member = section.member(name)
     if member is None:
-        known = ", ".join(one.name for one in section.members) or "none"
+        known = ", ".join(member.name for member in section.members) or "none"
         raise InputError(
             f"unknown witness {name!r} (configured: {known})",
             file=str(config.path or ""),
@@ -730,7 +730,7 @@ def _clusters_of_teams(config: Config) -> tuple[KubernetesTarget, ...]:
     """Return where to look for pods if teams have namespaces. Raises InputError."""
     wanted = {name for team in config.get(SecuritySection).teams for name in team.namespaces}
     clusters = config.get(AlertsConfig).kubernetes if wanted else ()
-    if unknown := wanted.difference(*(one.namespaces for one in clusters)):
+    if unknown := wanted.difference(*(cluster.namespaces for cluster in clusters)):
         reason = f"namespace {min(unknown)!r} is not one of [[alerts.kubernetes]]"
         raise InputError(reason, file=str(config.path or ""), key="security.teams")
     return clusters
@@ -747,7 +747,9 @@ def _out_of_service(council: CouncilView, recent: list[StoredIncident]) -> dict[
     quarantined = council.recovery.drained | council.recovery.quarantined
     causes = {name: OutOfService(incident=name) for name in quarantined.values()}
     causes |= {
-        one.incident: read_view(OutOfService, one.json) for one in recent if one.incident in causes
+        record.incident: read_view(OutOfService, record.json)
+        for record in recent
+        if record.incident in causes
     }
     return {node: causes[name] for node, name in sorted(quarantined.items())}
 

@@ -92,8 +92,10 @@ class SnapshotWaits:
             known.holders | {signal.node} if is_holder else known.holders,
         )
         if len(self._writing) > SNAPSHOTS_MAX:
-            places = eviction_candidates({key: one.node for key, one in self._writing.items()})
-            for old in places[: 1 + SNAPSHOTS_MAX // 100]:  # several, because the search is slow
+            evictable = eviction_candidates(
+                {key: write.node for key, write in self._writing.items()}
+            )
+            for old in evictable[: 1 + SNAPSHOTS_MAX // 100]:  # several, because the search is slow
                 del self._writing[old]
 
     def needless(
@@ -155,7 +157,7 @@ class SnapshotWaits:
 
 def apply_changes(rows: dict[str, OutboxRow], changes: WaitChanges) -> None:
     """Give rows, by decision id, the `deadline_seconds` that they have after the commit."""
-    for decision, seconds in (*changes.extended, *((one, 0.0) for one in changes.ended)):
+    for decision, seconds in (*changes.extended, *((key, 0.0) for key in changes.ended)):
         rows[decision] = msgspec.structs.replace(rows[decision], deadline_seconds=seconds)
 
 

@@ -39,7 +39,7 @@ def analyze(sources: Sequence[Source], context: Context) -> list[Finding]:
     flights = _FlightRecords(ranks)
     stacks = StackDump()
     found: list[Finding] = []
-    places: dict[int, str | None] = {}
+    locations: dict[int, str | None] = {}
     has_others = False
     for source in sources:
         head = source.head_text.lstrip()
@@ -52,7 +52,7 @@ def analyze(sources: Sequence[Source], context: Context) -> list[Finding]:
             elif head[:1] in ("{", "[") or '"pg_' in head:
                 flights.add(source, read_json(_text(source), source.name, _behind_prefix))
             else:
-                _add(stacks, parse_stacks(source.lines()), source, ranks[source], places)
+                _add(stacks, parse_stacks(source.lines()), source, ranks[source], locations)
                 has_others = True
         except InputError as error:
             flights.errors[source] = error
@@ -60,7 +60,7 @@ def analyze(sources: Sequence[Source], context: Context) -> list[Finding]:
     flights.warn(has_others=has_others)
     found += analyze_flight_records(flights.dumps, context, flights.damaged)
     if stacks.processes or stacks.kernels:
-        found += analyze_stacks(stacks, context, places)
+        found += analyze_stacks(stacks, context, locations)
     return found
 
 
@@ -157,12 +157,12 @@ def _add(
     more: StackDump,
     source: Source,
     rank: int | None,
-    places: dict[int, str | None],
+    locations: dict[int, str | None],
 ) -> None:
     if not more.processes and not more.kernels:
         raise InputError("holds no flight record, no stack and no RAS answer", file=source.name)
     for process in more.processes:
-        places[id(process)] = source.file
+        locations[id(process)] = source.file
         if process.rank is None and process.node is None:
             process.rank = rank
     stacks.processes += more.processes

@@ -131,7 +131,9 @@ def _read_groups(latest: dict[int, DumpFile]) -> tuple[dict[int, dict[str, Progr
     groups = {name: [members] for (_, members), name in names.items() if members}
     for name in names.values():
         if name not in groups:
-            groups[name] = [tuple(rank for rank, mine in progress.items() if name in mine)]
+            groups[name] = [
+                tuple(rank for rank, rank_groups in progress.items() if name in rank_groups)
+            ]
     return progress, groups
 
 
@@ -249,8 +251,8 @@ def _left_behind(
     """Return the finding about the only GPU that is still in a collective, or none."""
     behind = {
         rank: (name, at.completed + 1, call.op)
-        for rank, mine in progress.items()
-        for name, at in mine.items()
+        for rank, rank_groups in progress.items()
+        for name, at in rank_groups.items()
         if at.final and (call := at.call_at(at.completed + 1))
     }
     if len(behind) != 1:

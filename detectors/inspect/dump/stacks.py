@@ -239,14 +239,14 @@ def _odd_ranks(
         return rest if rest and count > len(rest) and len(rest) <= share else []
     if others:
         return []
-    places: dict[str, list[RankState]] = defaultdict(list)
+    by_location: dict[str, list[RankState]] = defaultdict(list)
     for rank_state in waiting:
-        places[signature(rank_state.process)].append(rank_state)
-    smallest = min(places.values(), key=len)
-    largest = max(places.values(), key=len)
+        by_location[signature(rank_state.process)].append(rank_state)
+    smallest = min(by_location.values(), key=len)
+    largest = max(by_location.values(), key=len)
     return (
         smallest
-        if len(places) == 2 and len(smallest) <= share and len(largest) > len(smallest)
+        if len(by_location) == 2 and len(smallest) <= share and len(largest) > len(smallest)
         else []
     )
 
@@ -289,11 +289,14 @@ _MEANING: Final[dict[Activity, tuple[str, Culprit, Response, Repair, str]]] = {
 
 
 def _blame_odd(
-    odd: list[RankState], ranks: list[RankState], kernel: dict[str, KernelReport], context: Context
+    outliers: list[RankState],
+    ranks: list[RankState],
+    kernel: dict[str, KernelReport],
+    context: Context,
 ) -> Finding:
-    first = odd[0]
+    first = outliers[0]
     if holder := gil_holder(first.process):
-        return _locked_out(odd, holder, context)
+        return _locked_out(outliers, holder, context)
     if first.process.state in ("T", "Z"):
         what = (
             "is stopped (a debugger or SIGSTOP)"
@@ -302,46 +305,48 @@ def _blame_odd(
         )
         return finding(
             "job.hang" if first.process.state == "T" else "job.rank_exit",
-            _subject(odd, context),
+            _subject(outliers, context),
             f"Rank {first.rank} {what}; the others wait for it.",
-            evidence=[state.evidence() for state in odd],
+            evidence=[state.evidence() for state in outliers],
             culprit="app",
             response="restart",
         )
     fault, culprit, response, repair, meaning = _MEANING[first.activity]
-    nodes = {state.node for state in odd}
+    nodes = {state.node for state in outliers}
     if first.activity == "unknown" and _runs_python(first.process):
         culprit, repair = "app", "fix_app"
         meaning = "running its own Python code"
-    if first.activity == "data" and len(odd) > 1 and len(nodes) > 1:
+    if first.activity == "data" and len(outliers) > 1 and len(nodes) > 1:
         culprit = "storage"
     who = (
         f"Rank {first.rank}"
-        if len(odd) == 1
-        else f"{len(odd)} ranks on {len(nodes)} node{'s' * (len(nodes) != 1)}"
+        if len(outliers) == 1
+        else f"{len(outliers)} ranks on {len(nodes)} node{'s' * (len(nodes) != 1)}"
     )
     where = f" in {first.frame.function} ({first.frame.file})" if first.frame else ""
     report = kernel.get(first.node or "")
     return finding(
         fault,
-        _subject(odd, context),
-        f"{who}: {meaning}{where}, while the other {len(ranks) - len(odd)} wait: the odd one out.",
-        evidence=[state.evidence() for state in odd[:10]] + (report.evidence() if report else []),
+        _subject(outliers, context),
+        f"{who}: {meaning}{where}, while the other {len(ranks) - len(outliers)} wait:"
+        " the odd one out.",
+        evidence=[state.evidence() for state in outliers[:10]]
+        + (report.evidence() if report else []),
         culprit=culprit,
         response=response,
         repair=repair,
     )
 
 
-def _locked_out(odd: list[RankState], holder: Thread, context: Context) -> Finding:
+def _locked_out(outliers: list[RankState], holder: Thread, context: Context) -> Finding:
     frame = holder.frames[0] if holder.frames else None
     return finding(
         "job.hang",
-        _subject(odd, context),
-        f"Rank {odd[0].rank}: thread {holder.name!r} holds the "
+        _subject(outliers, context),
+        f"Rank {outliers[0].rank}: thread {holder.name!r} holds the "
         f"GIL{f' in {frame.function} ({frame.file})' if frame else ''}, so its main thread cannot "
         "join the collective; the others wait.",
-        evidence=[state.evidence() for state in odd],
+        evidence=[state.evidence() for state in outliers],
         culprit="app",
         response="restart",
         repair="fix_app",
@@ -396,9 +401,9 @@ def analyze_stacks(
         return _kernel_only(kernel, context)
     if len(ranks) == 1:
         return _alone(ranks[0], kernel, context)
-    odd = _odd_ranks(ranks, waiting, others)
-    if odd:
-        return [_blame_odd(odd, ranks, kernel, context)]
+    outliers = _odd_ranks(ranks, waiting, others)
+    if outliers:
+        return [_blame_odd(outliers, ranks, kernel, context)]
     return _together(ranks, waiting, kernel, context)
 
 
@@ -554,8 +559,8 @@ def _together(
 ) -> list[Finding]:
     """Analyze ranks of which none is odd: all wait, or all do the same."""
     lines = [state.evidence() for state in ranks[:10]]
-    heard = {state.rank for state in ranks if state.rank is not None}
-    missing = sorted(set(context.ranks) - heard)
+    dumped_ranks = {state.rank for state in ranks if state.rank is not None}
+    missing = sorted(set(context.ranks) - dumped_ranks)
     if (
         missing
         and len(waiting) > len(ranks) * 0.6

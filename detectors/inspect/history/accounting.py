@@ -133,7 +133,7 @@ def ask_sacct(start: float, end: float) -> Accounting:
         except subprocess.TimeoutExpired:
             raise InputError(f"did not end within {COMMAND_SECONDS:g} s", file="sacct") from None
         if done.returncode:
-            said = done.stderr.strip().rpartition("\n")[2][:200]
-            raise InputError(f"exit status {done.returncode}: {said}", file="sacct")
+            last_error = done.stderr.strip().rpartition("\n")[2][:200]
+            raise InputError(f"exit status {done.returncode}: {last_error}", file="sacct")
         found.add(done.stdout, "sacct")
     return found

@@ -57,7 +57,9 @@ class _Episode:
         # Each signal gets a time of its own, by which evidence is traced back to its sample.
         self._t = max(reading.signal.t - self._origin, self._t + 1e-6)
         if len(self._texts) >= 2 * LINES_MAX:
-            quoted = {piece.t for one in self._suspicions.values() for piece in one.evidence}
+            quoted = {
+                piece.t for suspicion in self._suspicions.values() for piece in suspicion.evidence
+            }
             quoted.update(list(self._texts)[-LINES_MAX // 2 :])
             self._texts = {t: text for t, text in self._texts.items() if t in quoted}
         self._texts[self._t] = reading.text
@@ -73,7 +75,7 @@ class _Episode:
         now = t - self._origin
         if now - min(self._opened.values()) > EPISODE_SECONDS_MAX:
             return True
-        last = max((one.seen for one in self._suspicions.values()), default=0.0)
+        last = max((suspicion.seen for suspicion in self._suspicions.values()), default=0.0)
         return not self._lasting and now - last > QUIET_SECONDS
 
     def _keep(self, decisions: Iterable[IncidentChange | Action]) -> None:
@@ -100,10 +102,13 @@ class _Episode:
         incident = self._replay.council.incidents[change.incident]
         suspicions = [self._suspicions[key] for key in incident.keys if key in self._suspicions]
         opened = self._opened[change.incident]
-        pieces = [*incident.evidence, *(piece for one in suspicions for piece in one.evidence)]
+        pieces = [
+            *incident.evidence,
+            *(piece for suspicion in suspicions for piece in suspicion.evidence),
+        ]
         texts = {piece.t: self._texts.get(piece.t) or piece.text for piece in reversed(pieces)}
         first = min([opened, *(t for t in texts if t >= opened - ONSET_SECONDS)])
-        last = max([opened, *(one.seen for one in suspicions)])
+        last = max([opened, *(suspicion.seen for suspicion in suspicions)])
         healed = self._resolved.get(change.incident)
         is_reboot = change.fault == "node.reboot"  # whether it was intended does not show
         root = change.details.root
@@ -164,7 +169,7 @@ class NodeHistory:
         return self._incidents
 
     def _begin_episode(self, t: float) -> _Episode:
-        counters = sorted(self._counters.values(), key=lambda one: one.signal.t)
+        counters = sorted(self._counters.values(), key=lambda reading: reading.signal.t)
         origin = min(t, counters[0].signal.t) if counters else t
         episode = _Episode(self._node, self._policy, self._codes, origin)
         for reading in counters:
@@ -174,9 +179,9 @@ class NodeHistory:
     def _end_episode(self) -> None:
         found = self._episode.finish() if self._episode else []
         self._episode = None
-        for new in sorted(found, key=lambda one: one.t):
+        for new in sorted(found, key=lambda piece: piece.t):
             known = self._incidents
-            at = next((at for at, one in enumerate(known) if _goes_on(one, new)), None)
+            at = next((at for at, incident in enumerate(known) if _goes_on(incident, new)), None)
             if at is None:
                 known.append(new)
             else:
@@ -185,18 +190,20 @@ class NodeHistory:
     def _booted(self, t: float) -> None:
         """Note a boot at the faults that needed one; then it is no incident of its own."""
         repaired = [
-            one
-            for one in self._incidents
-            if one.booted_t is None
-            and (one.repair in _NEED_A_BOOT or one.fault == "gpu.missing")
-            and one.height > RESPONSES.index("watch")
-            and t - one.t <= REPAIR_SECONDS
+            incident
+            for incident in self._incidents
+            if incident.booted_t is None
+            and (incident.repair in _NEED_A_BOOT or incident.fault == "gpu.missing")
+            and incident.height > RESPONSES.index("watch")
+            and t - incident.t <= REPAIR_SECONDS
         ]
-        for one in repaired:
-            one.booted_t = t
+        for repaired_incident in repaired:
+            repaired_incident.booted_t = t
         if repaired:
             self._incidents = [
-                one for one in self._incidents if one.fault != "node.reboot" or one.t < t - 1.0
+                incident
+                for incident in self._incidents
+                if incident.fault != "node.reboot" or incident.t < t - 1.0
             ]
 
 

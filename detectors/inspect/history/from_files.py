@@ -41,7 +41,7 @@ _T_MAX: Final = 7.3e9
 def analyze(sources: Sequence[Source], context: Context) -> list[Finding]:
     """Return the incidents of saved answers that come with files of other kinds."""
     history = read_files(sources, context, ())
-    for text in [*history.notes, *(f"Not read: {one}" for one in history.unread)]:
+    for text in [*history.notes, *(f"Not read: {reason}" for reason in history.unread)]:
         sources[0].note(text)
     for is_blind, text in history.coverage().gap_lines():
         if is_blind:

@@ -100,7 +100,9 @@ class StoreHistory:
             history.unread.append(f"{counted(left, 'node')}, because reading stopped: {error}")
         if not history.samples:
             raise InputError(history.why_nothing(NO_KNOWN_SERIES), file=store.name)
-        history.unread += [f"what the store left out; it warns: {one}" for one in store.warnings]
+        history.unread += [
+            f"what the store left out; it warns: {warning}" for warning in store.warnings
+        ]
         self._note_nodes()
         if names := self._survey.pages_only:
             history.notes.append(f"Judged only on a saved page: {', '.join(names)}.")
@@ -135,12 +137,14 @@ class StoreHistory:
     def _judged(self) -> dict[str, Marks]:
         """Return the nodes with GPUs; all machines, if the store has no series of GPUs."""
         nodes = self._nodes.items()
-        with_gpus = {node: marks for node, marks in nodes if "gpus" in marks.exporters}
-        return with_gpus or {node: marks for node, marks in nodes if "host" in marks.exporters}
+        with_gpus = {node: screened for node, screened in nodes if "gpus" in screened.exporters}
+        return with_gpus or {
+            node: screened for node, screened in nodes if "host" in screened.exporters
+        }
 
     async def _replay_all(self) -> None:
         judged = self._judged()
-        total = sum(len(marks.hours) for marks in judged.values())
+        total = sum(len(screened.hours) for screened in judged.values())
         done = 0
 
         def add(result: _NodeResult) -> None:
@@ -152,18 +156,18 @@ class StoreHistory:
 
         jobs = (partial(self._replay, node, judged[node]) for node in sorted(judged))
         await side_by_side(jobs, self._store.section.concurrent_queries, add)
-        self._history.measures |= {one.channel.measure for one in self._survey.metrics}
+        self._history.measures |= {metric.channel.measure for metric in self._survey.metrics}
 
-    async def _replay(self, node: str, marks: Marks) -> _NodeResult:
+    async def _replay(self, node: str, screened: Marks) -> _NodeResult:
         result = _NodeResult(NodeSignals(node, self._names.fleet.get(node)))
         signals = result.signals
         found = NodeHistory(node, self._context, self._codes)
         conflict: tuple[float, str] | None = None
-        for hours in _rows(marks.hours):
+        for hours in _rows(screened.hours):
             # Gauges are most of the work, and say no more here than in the hours that are not read.
-            has_gauges = not marks.gauge_hours.isdisjoint(hours)
+            has_gauges = not screened.gauge_hours.isdisjoint(hours)
             metrics = self._survey.metrics if has_gauges else without_gauges(self._survey.metrics)
-            ask = partial(self._ask_minutes, node, metrics, marks)
+            ask = partial(self._ask_minutes, node, metrics, screened)
             pieces = Pieces(self._store, SAMPLES_MINUTES_MAX, SAMPLES_MINUTES_MAX)
             row = RawHours(self._span(self._minutes(hours)))
             partial_answers = self._store.partial_answers
@@ -185,14 +189,14 @@ class StoreHistory:
                         conflict = None
                     found.add(signals.read(answer, with_gauges=has_gauges, is_partial=is_partial))
                     row.add(answer, signals.scrapes)
-            result.gaps += row.gaps(node, marks, hours)
+            result.gaps += row.gaps(node, screened, hours)
         if conflict:
             result.gaps.append(
                 Gap(node, conflict[0], self._history.end, EXPORTED_KINDS, conflict[1])
             )
-        for hours in _rows(marks.gap_hours - marks.hours):
-            await self._find_holes(node, marks, hours, result)
-        result.gaps += self._hours_without_series(node, marks)
+        for hours in _rows(screened.gap_hours - screened.hours):
+            await self._find_holes(node, screened, hours, result)
+        result.gaps += self._hours_without_series(node, screened)
         incidents = found.finish()
         if self._may_lack_names and self._names.is_named_after_exporter(node):
             result.unread.append(_unnamed_text(node, incidents))
@@ -200,15 +204,19 @@ class StoreHistory:
             result.incidents = incidents
         return result
 
-    async def _find_holes(self, node: str, marks: Marks, hours: range, result: _NodeResult) -> None:
+    async def _find_holes(
+        self, node: str, screened: Marks, hours: range, result: _NodeResult
+    ) -> None:
         """Add the gaps in the scrapes of some hours in which nothing else has changed."""
         metrics = [
-            x for exporter in marks.seen for x in presence_metrics(self._survey.metrics, exporter)
+            x
+            for exporter in screened.seen
+            for x in presence_metrics(self._survey.metrics, exporter)
         ]
         exporters = {metric.name.lower(): metric.channel.exporter for metric in metrics}
         row = RawHours(self._span(self._minutes(hours)))
         pieces = Pieces(self._store, SAMPLES_MINUTES_MAX, SAMPLES_MINUTES_MAX)
-        ask = partial(self._ask_minutes, node, metrics, marks)
+        ask = partial(self._ask_minutes, node, metrics, screened)
         async for minutes, answer in pieces.read(ask, self._minutes(hours)):
             if isinstance(answer, str):
                 result.unread.append(unread_text(node, minutes, 60, answer))
@@ -216,13 +224,13 @@ class StoreHistory:
             for series in answer:
                 exporter = exporters.get(series.metric.get("__name__", "").lower(), "")
                 row.add([series], {exporter: {t for t, _ in series.values}})
-        result.gaps += row.gaps(node, marks, hours)
+        result.gaps += row.gaps(node, screened, hours)
 
     async def _ask_minutes(
-        self, node: str, metrics: list[Metric], marks: Marks, minutes: range
+        self, node: str, metrics: list[Metric], screened: Marks, minutes: range
     ) -> list[Series]:
         labels = self._survey.labels
-        found = await self._samples.read(metrics, labels, marks.targets, *self._span(minutes))
+        found = await self._samples.read(metrics, labels, screened.targets, *self._span(minutes))
         return self._names.split(found).get(node, [])
 
     def _span(self, minutes: range) -> tuple[float, float]:
@@ -235,9 +243,9 @@ class StoreHistory:
         end = min(hours[-1] * HOUR + MARGIN_SECONDS, self._history.end)
         return range(math.floor(start / 60) + 1, math.ceil(end / 60) + 1)
 
-    def _hours_without_series(self, node: str, marks: Marks) -> Iterator[Gap]:
+    def _hours_without_series(self, node: str, screened: Marks) -> Iterator[Gap]:
         """Yield the whole hours in which an exporter of a node has no series."""
-        for exporter, seen in marks.seen.items():
+        for exporter, seen in screened.seen.items():
             since = None
             for at, hour in enumerate([*self._hours, self._hours.stop]):
                 start = (hour - 1) * HOUR

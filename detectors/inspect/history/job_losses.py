@@ -93,7 +93,7 @@ def job_losses(history: History, runs: Iterable[JobRun]) -> JobLosses:
     gaps: dict[str, list[Gap]] = {}
     for gap in history.gaps:
         gaps.setdefault(gap.node, []).append(gap)
-    runs = [one for one in runs if one.start <= history.end and _end(one) >= history.start]
+    runs = [run for run in runs if run.start <= history.end and _end(run) >= history.start]
     counts_gpus = any(run.gpus for run in runs)
     found = JobLosses()
     for run in runs:
@@ -118,7 +118,7 @@ def job_losses(history: History, runs: Iterable[JobRun]) -> JobLosses:
             own = (gap for node in nodes for gap in gaps.get(node, ()))
             was_unseen = any(gap.start - 3600 <= _end(run) <= gap.end for gap in own)
             found.unexplained.append(Unexplained(run, gpus, was_unseen))
-    found.unexplained.sort(key=lambda one: -one.gpus)
+    found.unexplained.sort(key=lambda stopped: -stopped.gpus)
     return found
 
 
@@ -147,4 +147,6 @@ def _loss(run: JobRun, gpus: int, fault_t: float) -> Loss:
     stop = min(fault_t, _end(run))
     worked = stop - run.start
     repeated = worked if worked < CHECKPOINT_SECONDS else CHECKPOINT_SECONDS / 2
-    return Loss(*(gpus * one / 3600 for one in (_end(run) - stop, repeated, RESTART_SECONDS)))
+    return Loss(
+        *(gpus * seconds / 3600 for seconds in (_end(run) - stop, repeated, RESTART_SECONDS))
+    )

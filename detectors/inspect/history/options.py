@@ -85,9 +85,9 @@ class HistoryOptions:
             raise click.UsageError(f"Name FILES or --prometheus URL{either}.")
         if self.sacct is not None and self.run_sacct:
             raise click.UsageError("--sacct and --run-sacct exclude each other.")
-        for one in fields(self) if has_files else ():
-            if one.name not in _OF_JOBS and getattr(self, one.name):
-                option = one.name.replace("_", "-").removesuffix("s")
+        for field in fields(self) if has_files else ():
+            if field.name not in _OF_JOBS and getattr(self, field.name):
+                option = field.name.replace("_", "-").removesuffix("s")
                 raise click.UsageError(f"--{option} needs --prometheus.")
 
 

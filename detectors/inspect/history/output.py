@@ -48,7 +48,7 @@ def print_text(history: History, jobs: JobLosses | None, codes: CodeBook, *, in_
     size = f"{counted(len(history.gpus), 'node')} with {counted(sum(history.gpus.values()), 'GPU')}"
     count = counted(len(history.incidents), "incident")
     _echo(f"{count} on {size}, {span}.", bold=True)
-    for fault, number in Counter(one.fault for one in history.incidents).most_common():
+    for fault, number in Counter(incident.fault for incident in history.incidents).most_common():
         _echo(f"  {number:5} {fault}")
     coverage = history.coverage()
     _echo(f"Coverage: {coverage.headline()}.", fg=None if coverage.is_complete else "red")
@@ -56,7 +56,7 @@ def print_text(history: History, jobs: JobLosses | None, codes: CodeBook, *, in_
         _print_jobs(jobs, in_full=in_full)
     notes = limits(history, jobs, codes, in_full=in_full)
     unread = history.unread if in_full else history.unread[:LISTED]
-    notes += [f"Not read: {one}" for one in unread]
+    notes += [f"Not read: {reason}" for reason in unread]
     if more := len(history.unread) - len(unread):
         notes.append(f"Not read: {more} more pieces; --all lists them.")
     click.echo()
@@ -66,8 +66,8 @@ def print_text(history: History, jobs: JobLosses | None, codes: CodeBook, *, in_
 
 def _print_incident(incident: PastIncident, hits: list[Hit] | None, *, in_full: bool) -> None:
     names = incident.subject.without("node", "uuid", "pci").names()
-    place = " ".join([str(incident.subject.node), *(f"{key} {x}" for key, x in names.items())])
-    title = f"{date_text(incident.t)}  {place}  {incident.fault}"
+    location = " ".join([str(incident.subject.node), *(f"{key} {x}" for key, x in names.items())])
+    title = f"{date_text(incident.t)}  {location}  {incident.fault}"
     colour = _COLOURS.get(incident.response)
     stopped = [hit for hit in hits or () if hit.loss is not None]
     if incident.response == "watch" and not stopped and not in_full:
@@ -99,21 +99,21 @@ def _job(run: JobRun, gpus: int) -> str:
 def _print_jobs(jobs: JobLosses, *, in_full: bool) -> None:
     losses = jobs.losses
     click.echo()
-    total = f"{sum(one.total for one in losses):,.0f} GPU-hours at stake"
+    total = f"{sum(loss.total for loss in losses):,.0f} GPU-hours at stake"
     _echo(f"They stopped {len(losses)} of {counted(jobs.runs, 'job')}: {total}.", bold=True)
     if losses:
-        _echo(f"  {sum(one.idle for one in losses):9,.0f} from the fault to the job's end")
-        _echo(f"  {sum(one.repeated for one in losses):9,.0f} of work since the last checkpoint")
-        _echo(f"  {sum(one.restart for one in losses):9,.0f} to start again")
+        _echo(f"  {sum(loss.idle for loss in losses):9,.0f} from the fault to the job's end")
+        _echo(f"  {sum(loss.repeated for loss in losses):9,.0f} of work since the last checkpoint")
+        _echo(f"  {sum(loss.restart for loss in losses):9,.0f} to start again")
         _echo(f"Assumed: {ASSUMPTIONS}", dim=True)
     if not jobs.unexplained:
         return
     click.echo()
     count = counted(len(jobs.unexplained), "failed job")
     _echo(f"The series do not explain {count}; inspect the logs. The largest:", bold=True)
-    for one in jobs.unexplained[: None if in_full else LISTED]:
-        unseen = "; a node had no series then" if one.was_unseen else ""
-        _echo(f"  {_job(one.run, one.gpus)} on {one.run.nodelist[:60]}{unseen}")
+    for stopped in jobs.unexplained[: None if in_full else LISTED]:
+        unseen = "; a node had no series then" if stopped.was_unseen else ""
+        _echo(f"  {_job(stopped.run, stopped.gpus)} on {stopped.run.nodelist[:60]}{unseen}")
 
 
 def limits(
@@ -137,7 +137,7 @@ def limits(
             old if in_full else old[:LISTED] + [f"{len(old) - LISTED} more"] * (len(old) > LISTED)
         )
         notes.append(f"Of unknown age, because shown from the first sample: {', '.join(shown)}.")
-    if early := sum(one.t - history.start < EARLY_SECONDS for one in history.incidents):
+    if early := sum(incident.t - history.start < EARLY_SECONDS for incident in history.incidents):
         notes.append(f"Possibly older than its date: {counted(early, 'incident')} at the start.")
     if unseen := unseen_faults(history.measures):
         notes.append(f"There are no series for: {', '.join(unseen)}.")
@@ -210,11 +210,11 @@ def json_lines(history: History, jobs: JobLosses | None, codes: CodeBook) -> Ite
     if jobs is not None:
         summary |= {
             "jobs": jobs.runs,
-            "gpu_hours_at_stake": sum(one.total for one in jobs.losses),
+            "gpu_hours_at_stake": sum(loss.total for loss in jobs.losses),
             "assumptions": ASSUMPTIONS,
             "unexplained": [
-                asdict(one.run) | {"gpus": one.gpus, "was_unseen": one.was_unseen}
-                for one in jobs.unexplained
+                asdict(stopped.run) | {"gpus": stopped.gpus, "was_unseen": stopped.was_unseen}
+                for stopped in jobs.unexplained
             ],
         }
     yield json.dumps({"summary": summary}, ensure_ascii=False)

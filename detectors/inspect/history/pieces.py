@@ -68,7 +68,7 @@ class Pieces:
 
 def unread_text(what: str, units: range, unit_seconds: int, why: str) -> str:
     """Return the line that names a piece which could not be read."""
-    first, last = (date_text((one - 1) * unit_seconds) for one in (units.start, units.stop))
+    first, last = (date_text((unit - 1) * unit_seconds) for unit in (units.start, units.stop))
     return f"{what} from {first} to {last}: {why}"
 
 
@@ -76,10 +76,10 @@ async def side_by_side(
     jobs: Iterable[Callable[[], Awaitable[T]]], count: int, on_result: Callable[[T], None]
 ) -> None:
     """Run `count` jobs at a time, and pass on their results in order. A failure ends the rest."""
-    turns = asyncio.Semaphore(count)
+    semaphore = asyncio.Semaphore(count)
 
     async def run(job: Callable[[], Awaitable[T]]) -> T:
-        async with turns:
+        async with semaphore:
             return await job()
 
     tasks = deque(asyncio.create_task(run(job)) for job in jobs)

@@ -59,13 +59,13 @@ class PastIncident:
 
     def finding(self) -> Finding:
         """Return it in the form of all findings. A sample has a date in place of a line."""
-        marks = [] if self.xid is None else [XidMark(xid=self.xid, pci=self.subject.pci, root=True)]
+        xids = [] if self.xid is None else [XidMark(xid=self.xid, pci=self.subject.pci, root=True)]
         return finding(
             self.fault,
             self.subject,
             f"{date_text(self.t)} UTC: {self.explanation}",
             evidence=[EvidenceLine(line=0, text=f"{date_text(t)} {x}") for t, x in self.evidence],
-            xids=marks,
+            xids=xids,
             culprit=self.culprit,
             response=self.response,
             repair=self.repair,
@@ -188,7 +188,7 @@ def _without_overlaps(gaps: list[Gap]) -> Iterator[Gap]:
 
 def _joined(gaps: Iterable[Gap]) -> list[Gap]:
     found: list[Gap] = []
-    for gap in sorted(gaps, key=lambda one: (one.reason, one.kinds, one.start)):
+    for gap in sorted(gaps, key=lambda gap: (gap.reason, gap.kinds, gap.start)):
         last = found[-1] if found else None
         if last and (last.reason, last.kinds) == (gap.reason, gap.kinds) and gap.start <= last.end:
             found[-1] = replace(last, end=max(last.end, gap.end))

@@ -134,9 +134,9 @@ class Search:
         for target in sorted(
             self._marks, key=lambda x: ("gpus" not in self._marks[x].exporters, x)
         ):
-            names, marks = self._names.nodes_of(target), self._marks[target]
+            names, screened = self._names.nodes_of(target), self._marks[target]
             for name in names:
-                nodes[name].add(marks if len(names) == 1 else replace(marks, expected=set()))
+                nodes[name].add(screened if len(names) == 1 else replace(screened, expected=set()))
         return dict(nodes)
 
     async def _learn(self, start: float, end: float) -> None:
@@ -206,7 +206,10 @@ class Search:
                         found[period].add(target.instance)
                     elif screen.counts_samples:
                         outline.steady.append(period)
-            moving |= {at: one if len(one) <= INSTANCES_MAX else None for at, one in found.items()}
+            moving |= {
+                at: instances if len(instances) <= INSTANCES_MAX else None
+                for at, instances in found.items()
+            }
             self._advance(number, periods[-1] * OUTLINE_HOURS)
         return list(self._joined(moving))
 
@@ -241,8 +244,8 @@ class Search:
     def _mark(self, screen: Screen, series: Series, last: dict[Target, tuple[int, float]]) -> None:
         target = self._names.target(series.metric)
         exporter = screen.metric.channel.exporter
-        marks = self._marks.setdefault(target, Marks({target}))
-        marks.exporters.add(exporter)
+        screened = self._marks.setdefault(target, Marks({target}))
+        screened.exporters.add(exporter)
         last_hour, before = last.get(target, (0, None))
         for t, text in series.values:
             hour = math.ceil(t / HOUR)
@@ -250,23 +253,23 @@ class Search:
             is_marked = screen.is_marked(value, before, after_gap=hour > last_hour + 1)
             if is_marked and screen.marks == "gap" and before is not None:
                 # A gap that lies evenly in two hours changes no number between them.
-                marks.gap_hours.update((hour, last_hour) if value > before else (hour,))
+                screened.gap_hours.update((hour, last_hour) if value > before else (hour,))
             elif is_marked:
-                marks.hours.add(hour)
-                marks.expected.add((hour, screen.metric.name.lower()))
+                screened.hours.add(hour)
+                screened.expected.add((hour, screen.metric.name.lower()))
                 if screen.is_of_gauges:
-                    marks.gauge_hours.add(hour)
+                    screened.gauge_hours.add(hour)
             if screen.counts_samples and hour in self._hours:
-                marks.seen[exporter] |= 1 << (hour - self._hours.start)
+                screened.seen[exporter] |= 1 << (hour - self._hours.start)
             last_hour = hour
             before = value
             last[target] = (hour, value)
 
     def _repeat_seen(self, target: Target, exporter: str, steady: list[int]) -> None:
         """Copy the hours with series to each steady period: it has as many samples as the last."""
-        if (marks := self._marks.get(target)) is None:
+        if (screened := self._marks.get(target)) is None:
             return
-        seen = marks.seen
+        seen = screened.seen
         for period in steady:
             at = (period - 1) * OUTLINE_HOURS + 1 - self._hours.start
             seen[exporter] |= (

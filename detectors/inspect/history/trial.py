@@ -64,7 +64,7 @@ def inspect_history(
         accounting = _accounting(options, start, end)  # its errors come before the long wait
         with _progress() as on_progress:
             history = asyncio.run(_read(store, start, end, context, fleet, on_progress))
-    history.incidents.sort(key=lambda one: (one.t, str(one.subject)))
+    history.incidents.sort(key=lambda incident: (incident.t, str(incident.subject)))
     jobs = None
     if accounting is not None:
         history.unread += accounting.unread
@@ -75,7 +75,7 @@ def inspect_history(
             click.echo(line)
     else:
         print_text(history, jobs, codes, in_full=show_all)
-    if any(one.height >= RESPONSES.index("page") for one in history.incidents):
+    if any(incident.height >= RESPONSES.index("page") for incident in history.incidents):
         return 1
     return 0 if is_complete and not history.unread and history.coverage().is_complete else 2
 

@@ -204,9 +204,9 @@ def guess_kind(source: Source) -> str | None:
     if is_journal:
         has_exit = lines <= _EXCERPT_LINES_MAX and any(map(says_bad_exit, filled[-1:]))
         return "train_log" if has_exit or _shows_training(filled) else "kmsg"
-    is_page = metrics and ("# " in text or '="' in text)  # `sum: 0` has the form of a sample too
+    is_scrape = metrics and ("# " in text or '="' in text)  # `sum: 0` has the form of a sample too
     # The trouble of a long text is at its end, which is not read yet.
-    if not is_page and (
+    if not is_scrape and (
         source.is_longer_than_head
         or any(map(parse_line, filled))
         or has_failure(text)

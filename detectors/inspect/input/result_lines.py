@@ -67,7 +67,7 @@ _ANY_END: Final = re.compile(
 
 def _last_lines(source: Source, after: int = 0, most: int = _LINES_MAX) -> Iterator[str]:
     """Yield the lines below line `after` in lower case, the last one first."""
-    lines = takewhile(lambda one: one[0] > after, islice(source.last_lines(), most))
+    lines = takewhile(lambda item: item[0] > after, islice(source.last_lines(), most))
     texts = (visible_text(text.rstrip()[-LINE_CHARS_MAX:]).strip().lower() for _, text in lines)
     return filter(None, texts)
 

@@ -69,9 +69,9 @@ def unread_finding(unread: Sequence[Unread], found: Sequence[Finding]) -> Findin
         found: the findings of the same call. A fault that needs an operator explains what the ranks
             print besides.
     """
-    loud = any(candidate.severity >= RESPONSES.index("page") for candidate in found)
+    has_severe = any(candidate.severity >= RESPONSES.index("page") for candidate in found)
     machine = [sample.machine for sample in unread]
-    parts = machine if loud else machine + [sample.job for sample in unread]
+    parts = machine if has_severe else machine + [sample.job for sample in unread]
     count = sum(part.count for part in parts)
     if not count:
         return None
@@ -90,7 +90,7 @@ def unread_finding(unread: Sequence[Unread], found: Sequence[Finding]) -> Findin
     kinds = {record and record.kind for record in records}
     if _OF_NCCL not in lines[0].text or not kinds <= {"nccl_warn", "harmless"}:
         before = next(filter(None, (sample.before_traceback for sample in unread)), None)
-        return blind if loud or before is None else _with_error_before(blind, before)
+        return blind if has_severe or before is None else _with_error_before(blind, before)
     if "harmless" in kinds:
         return _with_first_warning(blind, "A call of NCCL failed after a warning")
     return _with_first_warning(blind, "NCCL gives a warning that Outrider does not know")
@@ -99,11 +99,11 @@ def unread_finding(unread: Sequence[Unread], found: Sequence[Finding]) -> Findin
 def _with_error_before(found: Finding, error: EvidenceLine) -> Finding:
     """Quote the error above a traceback that is cut off. No entry knows it, so it is no fault."""
     headline = "A traceback is cut off, and Outrider does not know the error above it"
-    said = error.text[-_QUOTED_CHARS_MAX:]
+    quote = error.text[-_QUOTED_CHARS_MAX:]
     return replace(
         found,
         headline=headline,
-        explanation=f'{headline}. Its own words: "{said}". {found.explanation}',
+        explanation=f'{headline}. Its own words: "{quote}". {found.explanation}',
         evidence=tuple(dict.fromkeys((error, *found.evidence)))[:EVIDENCE_MAX],
         next_steps=("Look that message up.", *found.next_steps),
     )
@@ -111,11 +111,11 @@ def _with_error_before(found: Finding, error: EvidenceLine) -> Finding:
 
 def _with_first_warning(found: Finding, headline: str) -> Finding:
     """Quote NCCL's first warning. Nothing shows that a rank has ended, so no fault is named."""
-    said = found.evidence[0].text.rpartition(_OF_NCCL)[2][:_QUOTED_CHARS_MAX].strip()
+    quote = found.evidence[0].text.rpartition(_OF_NCCL)[2][:_QUOTED_CHARS_MAX].strip()
     return replace(
         found,
         headline=headline,
-        explanation=f'{headline}. Its own words: "{said}". {found.explanation}',
+        explanation=f'{headline}. Its own words: "{quote}". {found.explanation}',
         next_steps=(
             "Look that message up; NCCL_DEBUG=INFO shows what led to it.",
             *found.next_steps,

@@ -34,8 +34,8 @@ def unassigned_ranges(source: Source, context: Context) -> list[Finding]:
     if not failed or entry is None:
         return []
     subject = Subject(node=context.node, pci=next(iter(failed))[0])
-    doubt = (
+    caveat = (
         " Only the range's size points to a GPU, and a later attempt may have succeeded: "
         "`lspci -vv` shows both."
     )
-    return [replace(message_finding(entry, subject, list(failed.values()), doubt), decisive=False)]
+    return [replace(message_finding(entry, subject, list(failed.values()), caveat), decisive=False)]

@@ -257,7 +257,7 @@ def _keep_warnings(text: str, number: int, source: Source) -> None:
 
 
 def _analyze_machine(node: str | None, machine: _Machine, context: Context) -> list[Finding]:
-    signals = machine.signals + sorted(machine.last.values(), key=lambda one: one[0].t)
+    signals = machine.signals + sorted(machine.last.values(), key=lambda item: item[0].t)
     if machine.is_newest_first:
         signals = machine.signals[::-1]
     found = [

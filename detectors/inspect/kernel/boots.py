@@ -57,10 +57,10 @@ class Boots:
 
 def without_explained_reboots(findings: list[Finding], context: Context) -> list[Finding]:
     """Drop a machine's reboot if a graver fault preceded it: that finding counts the boots."""
-    gravest = max((found.severity for found in findings if found.data.earlier), default=0)
+    max_severity = max((found.severity for found in findings if found.data.earlier), default=0)
     return drop(
         findings,
-        lambda found: found.fault == "node.reboot" and found.severity < gravest,
+        lambda found: found.fault == "node.reboot" and found.severity < max_severity,
         "a graver fault of an earlier boot preceded it",
         context,
     )

@@ -26,8 +26,8 @@ def one_by_gpu(found: list[Finding]) -> list[Finding]:
     ]
     joined = list(found)
     for report in (found for found in lost if not found.xids):
-        for place, incident in enumerate(joined):
-            is_same = report.subject.pci in (None, *(mark.pci for mark in incident.xids))
+        for index, incident in enumerate(joined):
+            is_same = report.subject.pci in (None, *(xid.pci for xid in incident.xids))
             if (
                 incident.xids
                 and incident.fault == report.fault
@@ -35,7 +35,7 @@ def one_by_gpu(found: list[Finding]) -> list[Finding]:
                 and is_same
             ):
                 evidence = (*incident.evidence, *report.evidence)[:EVIDENCE_MAX]
-                joined[place] = replace(incident, evidence=evidence)
+                joined[index] = replace(incident, evidence=evidence)
                 joined.remove(report)
                 break
     return joined
@@ -56,8 +56,8 @@ def with_reasons(
     ]
 
     def explained(found: Finding) -> Finding:
-        says_why = found.data.message is not None and not _is_general(found, context)
-        if found.fault != "gpu.missing" or found.state != "open" or says_why:
+        names_cause = found.data.message is not None and not _is_general(found, context)
+        if found.fault != "gpu.missing" or found.state != "open" or names_cause:
             return found
         for entry, signal, line in reasons:
             evidence = tuple(dict.fromkeys((line, *found.evidence)))[:EVIDENCE_MAX]
@@ -78,7 +78,7 @@ def _is_general(found: Finding, context: Context) -> bool:
 
 def with_failed_retirement(found: Finding) -> Finding:
     """Say that a reset may not be enough, if the GPU could not retire the memory that failed."""
-    has_failed = any(mark.xid == _RETIREMENT_FAILED and not mark.sxid for mark in found.xids)
+    has_failed = any(xid.xid == _RETIREMENT_FAILED and not xid.sxid for xid in found.xids)
     if found.fault != "gpu.ecc_uncontained" or not has_failed:
         return found
     why = f"{found.explanation}: the bad memory could not be retired, so the error can return"

@@ -29,7 +29,7 @@ def without_echoes(
     """
     links: list[tuple[float, int]] = []
     linkless: list[tuple[float, int]] = []
-    for place, candidate in enumerate(found):
+    for index, candidate in enumerate(found):
         lines = [line for line in candidate.evidence if line in signals]
         own = [line for line in lines if signals[line].value in NVLINK5_XIDS]
         if (
@@ -40,20 +40,20 @@ def without_echoes(
             continue
         named = [line for line in own if signals[line].link is not None]
         if (when := _seconds((named or own)[0].text)) is not None:
-            (links if named else linkless).append((when, place))
+            (links if named else linkless).append((when, index))
     links.sort()
     echoes: dict[int, list[int]] = {}
-    for seconds, place in linkless:
+    for seconds, index in linkless:
         at = bisect_left(links, (seconds - ECHO_SECONDS, 0))
         if at < len(links) and links[at][0] <= seconds + ECHO_SECONDS:
             cause = links[at][1]
-            if found[cause].subject.node != found[place].subject.node:
-                echoes.setdefault(cause, []).append(place)
-    dropped = {place for places in echoes.values() for place in places}
+            if found[cause].subject.node != found[index].subject.node:
+                echoes.setdefault(cause, []).append(index)
+    dropped = {index for indexes in echoes.values() for index in indexes}
     return [
-        _with_echoes(candidate, [found[other] for other in echoes.get(place, ())])
-        for place, candidate in enumerate(found)
-        if place not in dropped
+        _with_echoes(candidate, [found[other] for other in echoes.get(index, ())])
+        for index, candidate in enumerate(found)
+        if index not in dropped
     ]
 
 
@@ -72,5 +72,5 @@ def _with_echoes(cause: Finding, echoes: list[Finding]) -> Finding:
         return cause
     count = len({found.subject.node for found in echoes})
     nodes = "1 other node" if count == 1 else f"{count} other nodes"
-    said = f"Errors of {nodes} at that time name no link of their own, and follow from it."
-    return replace(cause, explanation=f"{cause.explanation.rstrip('.')}. {said}")
+    sentence = f"Errors of {nodes} at that time name no link of their own, and follow from it."
+    return replace(cause, explanation=f"{cause.explanation.rstrip('.')}. {sentence}")

@@ -105,4 +105,4 @@ def _with_both_causes(found: Finding, code: Code) -> Finding:
 
 
 def _root(found: Finding) -> int | None:
-    return next((mark.xid for mark in found.xids if mark.root and not mark.sxid), None)
+    return next((xid.xid for xid in found.xids if xid.root and not xid.sxid), None)

@@ -113,18 +113,18 @@ def unknown_of_kernel(source: Source, book: MessageBook) -> list[EvidenceLine]:
             continue
         if record.message.startswith(_BOOT):
             boot_t = record.t or 0.0
-        said = without_mentions(record.message).lower().strip()
-        if _OF_A_REPORT.search(said) and not _NOT_CORRECTED.search(said):
-            has_corrected |= _CORRECTED.search(said) is not None
-        if not _is_trouble(said, is_chosen=is_chosen, is_probing=_is_probing(record, boot_t)):
+        message = without_mentions(record.message).lower().strip()
+        if _OF_A_REPORT.search(message) and not _NOT_CORRECTED.search(message):
+            has_corrected |= _CORRECTED.search(message) is not None
+        if not _is_trouble(message, is_chosen=is_chosen, is_probing=_is_probing(record, boot_t)):
             continue
-        is_excused = "xid" in said or _HARMLESS.search(said)
+        is_excused = "xid" in message or _HARMLESS.search(message)
         if not (is_excused or rules.feed(text) or book.find("kernel", record.message)):
-            found.append((said, line))
+            found.append((message, line))
     return [
         line
-        for said, line in found
-        if not (has_corrected and _OF_A_REPORT.search(said)) or _NOT_CORRECTED.search(said)
+        for message, line in found
+        if not (has_corrected and _OF_A_REPORT.search(message)) or _NOT_CORRECTED.search(message)
     ]
 
 
@@ -160,11 +160,11 @@ def _is_probing(record: KernelRecord, boot_t: float | None) -> bool:
     return record.t - (boot_t or 0.0) < PROBING_SECONDS
 
 
-def _is_trouble(said: str, *, is_chosen: bool, is_probing: bool) -> bool:
-    if _ALWAYS.search(said):
+def _is_trouble(message: str, *, is_chosen: bool, is_probing: bool) -> bool:
+    if _ALWAYS.search(message):
         return True
-    if not _TROUBLE.search(said):
-        return (is_chosen or not is_probing) and bool(_STACK.search(said) or says_fatal(said))
-    if is_chosen or _MAIN_PART.search(said):
+    if not _TROUBLE.search(message):
+        return (is_chosen or not is_probing) and bool(_STACK.search(message) or says_fatal(message))
+    if is_chosen or _MAIN_PART.search(message):
         return True
-    return not is_probing and bool(_OTHER_PART.search(said) or says_fatal(said))
+    return not is_probing and bool(_OTHER_PART.search(message) or says_fatal(message))

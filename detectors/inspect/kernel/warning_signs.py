@@ -66,7 +66,7 @@ def _crash(
     known = [(match.message, line) for match, line in matches if match]
     if not known:
         return found
-    entry, line = min(known, key=lambda each: each[0].is_general)
+    entry, line = min(known, key=lambda item: item[0].is_general)
     if entry.role != "cause":
         return replace(found, response="ignore")
     names = dict.fromkeys(str(signal.data.get("name", "a process")) for signal in crashes.values())

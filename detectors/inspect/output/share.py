@@ -80,5 +80,5 @@ def _describe_frame(frame: TracebackFrame) -> str:
         file = frame.path.rpartition("-packages/")[2]
     else:
         file = name if not frame.is_own or ".so" in name else "<own code>"
-    place = f"{file}:{frame.line}" if frame.line else file
-    return f"{place} in {frame.function}" if frame.function else place
+    location = f"{file}:{frame.line}" if frame.line else file
+    return f"{location} in {frame.function}" if frame.function else location

@@ -49,11 +49,11 @@ def print_answer(answer: Answer, *, show_all: bool) -> None:
         click.echo()
     if shown or (answer.file_count and answer.abstention is None):
         _print_summary(shown, answer)
-    doubts = answer.doubts()
-    for doubt in doubts[:_DOUBTS_SHOWN]:
-        click.echo(f"outrider: note: {doubt}", err=True)
-    if len(doubts) > _DOUBTS_SHOWN:
-        more = len(doubts) - _DOUBTS_SHOWN
+    caveats = answer.doubts()
+    for caveat in caveats[:_DOUBTS_SHOWN]:
+        click.echo(f"outrider: note: {caveat}", err=True)
+    if len(caveats) > _DOUBTS_SHOWN:
+        more = len(caveats) - _DOUBTS_SHOWN
         click.echo(f"outrider: note: the same holds for {more} more files", err=True)
 
 
@@ -78,8 +78,8 @@ def _print_findings(findings: list[Finding]) -> None:
         else:
             _print_unread(found)
     for found in earlier:
-        place = f"; {found.evidence[0].place}" if found.evidence else ""
-        facts = f"({found.fault}, {found.response}{place})"
+        location = f"; {found.evidence[0].place}" if found.evidence else ""
+        facts = f"({found.fault}, {found.response}{location})"
         click.echo(on_one_line(f"{_heading(found)} {facts}".translate(_CONTROL)))
     if earlier:
         click.echo()
@@ -92,8 +92,8 @@ def _lacks_cause(found: Finding) -> bool:
 def _heading(found: Finding) -> str:
     """Return what has happened and where, after the job and the attempt or boot that it is of."""
     names = [f"{key} {name}" for key, name in found.subject.names().items() if name != "unknown"]
-    place = f": {', '.join(names)}" if names else ""
-    return f"{_scope(found)}{found.title}{place}."
+    subject_suffix = f": {', '.join(names)}" if names else ""
+    return f"{_scope(found)}{found.title}{subject_suffix}."
 
 
 def _scope(found: Finding) -> str:

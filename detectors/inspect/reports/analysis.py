@@ -67,15 +67,15 @@ def judge(reports: Sequence[Report], context: Context) -> list[Finding]:
 
 def by_subject(reported: Iterable[Reported], context: Context) -> list[Finding]:
     """Return one finding for each subject: that of its gravest entry, with all its lines."""
-    order = {entry.name: place for place, entry in enumerate(context.messages.of("report"))}
+    order = {entry.name: index for index, entry in enumerate(context.messages.of("report"))}
     subjects: dict[Subject, list[Reported]] = {}
-    for one in reported:
-        subjects.setdefault(one[1], []).append(one)
+    for item in reported:
+        subjects.setdefault(item[1], []).append(item)
     found = []
     for subject, group in subjects.items():
-        group.sort(key=lambda one: (-RESPONSES.index(one[0].asks_for), order[one[0].name]))
-        gravest = message_finding(group[0][0], subject, [line for _, _, line in group])
-        found.append(replace(gravest, response=soften(gravest.response, context)))
+        group.sort(key=lambda entry: (-RESPONSES.index(entry[0].asks_for), order[entry[0].name]))
+        most_severe = message_finding(group[0][0], subject, [line for _, _, line in group])
+        found.append(replace(most_severe, response=soften(most_severe.response, context)))
     return found
 
 
@@ -119,9 +119,9 @@ def _reports_of_host(lines: list[HostLine], source: Source) -> list[Report]:
         source.note_gap(f"the output of {host or 'no machine'}: {damage}")
     others = [line for line in lines if not _AROUND_OUTPUT.fullmatch(line.text.strip())]
     if not fields and (host or others):
-        _, number, said = (others or lines)[0]
+        _, number, quote = (others or lines)[0]
         whose = f" of {host}" if host else ""
-        source.note_gap(f"line {number}{whose} is no report, and was not read: {said[:200]!r}")
+        source.note_gap(f"line {number}{whose} is no report, and was not read: {quote[:200]!r}")
     fields = [field._replace(line=lines[field.line - 1].number) for field in fields]
     return [report.on(host) for report in reports_of(fields, source)]
 
@@ -131,8 +131,8 @@ def _with_gpu_count(report: Report, context: Context) -> Report:
     source, fields = report
     expected = context.expected_gpus or 0
     count = next((field for field in fields if field.text.startswith(ATTACHED_GPUS)), None)
-    said = count.text.removeprefix(ATTACHED_GPUS) if count else ""
-    attached = int(said) if said.isdecimal() and len(said) < 6 else None
+    count_text = count.text.removeprefix(ATTACHED_GPUS) if count else ""
+    attached = int(count_text) if count_text.isdecimal() and len(count_text) < 6 else None
     listed = max(
         len({field.pci for field in fields} - {None}), len({field.gpu for field in fields} - {None})
     )

@@ -68,10 +68,10 @@ def by_files(reports: Sequence[Report], context: Context) -> list[Report]:
             tool = "nvidia-smi -q" if is_whole else report.fields[0].text.split()[0]
             by_tool.setdefault(tool, []).append(at)
     names: dict[int, str] = {}
-    for places in by_tool.values():
-        rivals = [reports[at] for at in places]
+    for indexes in by_tool.values():
+        rivals = [reports[at] for at in indexes]
         if not _are_of_one_machine(rivals, context):
-            names |= zip(places, _names(rivals), strict=True)
+            names |= zip(indexes, _names(rivals), strict=True)
     if names:
         reports[0].source.note(
             f"machines are named by their files: {listed(dict.fromkeys(names.values()))}; if "

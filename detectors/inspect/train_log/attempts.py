@@ -49,8 +49,8 @@ def outline_log(source: Source, spool: Spool) -> LogOutline:
         source = source.part(spool.add(source.blocks()), source.first_line)
     finder = _BoundaryFinder(outline)
     for number, block in source.numbered_blocks():
-        for mark in find_marks(block, number):
-            finder.add(mark)
+        for marker in find_marks(block, number):
+            finder.add(marker)
     outline.period = _period(source)
     outline.parts = list(_cut(source, finder.boundaries, spool)) if finder.boundaries else [source]
     return outline
@@ -93,28 +93,28 @@ class _BoundaryFinder:
         elif mark.kind == "rule" and self._is_in_report(mark):
             self._exit = mark
 
-    def _boundary(self, mark: Mark) -> int | None:
+    def _boundary(self, marker: Mark) -> int | None:
         """Return the first line of a new attempt, if a mark proves that one has begun."""
-        if self._exit is None or mark.line == self._exit.line:
+        if self._exit is None or marker.line == self._exit.line:
             return None
-        if mark.kind == "start":
+        if marker.kind == "start":
             # An earlier start is another node's, in files that were joined.
-            is_earlier = (seconds_between(self._exit_stamp, stamp(mark.text)) or 0.0) < 0
-            return None if is_earlier else mark.line
-        if mark.subject.startswith("task") and mark.subject in self._outline.deaths:
-            return self._last_task_line + 1 if mark.line > self._last_task_line + 1 else None
-        dies_again = mark.kind == "traceback" and mark.subject == self._first_dead_rank
+            is_earlier = (seconds_between(self._exit_stamp, stamp(marker.text)) or 0.0) < 0
+            return None if is_earlier else marker.line
+        if marker.subject.startswith("task") and marker.subject in self._outline.deaths:
+            return self._last_task_line + 1 if marker.line > self._last_task_line + 1 else None
+        dies_again = marker.kind == "traceback" and marker.subject == self._first_dead_rank
         return self._exit.line + 1 if dies_again and self._is_death_reported else None
 
-    def _is_in_report(self, mark: Mark) -> bool:
+    def _is_in_report(self, marker: Mark) -> bool:
         """Return whether a line is shortly below the last rank that torchrun's report lists."""
         last = self._exit
-        is_near = last is not None and mark.line - last.line <= _REPORT_LINES_MAX
+        is_near = last is not None and marker.line - last.line <= _REPORT_LINES_MAX
         return last is not None and is_near and last.subject.startswith("rank")
 
-    def _note_death(self, mark: Mark, identity: str) -> None:
-        if mark.subject and len(self._outline.deaths) < _DEATHS_MAX:
-            self._outline.deaths.setdefault(mark.subject, identity)
+    def _note_death(self, marker: Mark, identity: str) -> None:
+        if marker.subject and len(self._outline.deaths) < _DEATHS_MAX:
+            self._outline.deaths.setdefault(marker.subject, identity)
 
 
 def _period(source: Source) -> tuple[Stamp, Stamp] | None:

@@ -86,20 +86,20 @@ def _find_failures(log: TrainingLog, of_kernel: list[Finding], context: Context)
     caused_by_parts: list[Episode] = []
     unexplained: list[Episode] = []
     for episode in log.episodes:
-        place = episode.records[0].evidence().place
+        location = episode.records[0].evidence().place
         if _is_noise(episode, log):
-            context.explain(f"the errors from {place} on are dropped: the run reached its goal")
+            context.explain(f"the errors from {location} on are dropped: the run reached its goal")
             continue
         episode.records = without_caught(episode)
         if broken_parts and not has_continued(episode):
-            context.explain(f"the errors from {place} on are joined to {broken_parts[0].fault}")
+            context.explain(f"the errors from {location} on are joined to {broken_parts[0].fault}")
             caused_by_parts.append(episode)
         elif causes := explain_episode(episode, log, context, host_faults):
             if episode.restarted:
                 causes = [cause.with_data(earlier="before a restart") for cause in causes]
             failures += [_of_earlier_run(cause, episode, log, context) for cause in causes]
         elif episode.recovered:
-            context.explain(f"the errors from {place} on are dropped: the job continued")
+            context.explain(f"the errors from {location} on are dropped: the job continued")
         else:
             unexplained.append(episode)
     _keep_unread(log, unexplained)

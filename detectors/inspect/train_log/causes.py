@@ -396,8 +396,8 @@ def cause_finding(
     count = "1 other line follows" if len(follow) == 1 else f"{len(follow)} other lines follow"
     cascade = f" {count} from it." if follow else ""
     if apart := [other for other in others if not _is_close_in_time(event, other)]:
-        place_apart = apart[0].evidence().place
-        cascade += f" The error in {place_apart} is hours apart, and may have another cause."
+        other_location = apart[0].evidence().place
+        cascade += f" The error in {other_location} is hours apart, and may have another cause."
     if not others and _may_be_caught(event) and log.figures.has_steps():
         cascade = " No line shows that the job ended: the program may have caught this error."
     if (later := later_error(chain, episode)) and later.cause:
@@ -412,8 +412,8 @@ def cause_finding(
     if event.cause is not None:
         entry = _within(event.cause, chain[0].cause)
         if entry.is_general:
-            said, frames = _about_traceback(event, chain)
-            cascade = said + cascade
+            message, frames = _about_traceback(event, chain)
+            cascade = message + cascade
             advice = _advice(entry, event.details.message or "", frames)
             entry = msgspec.structs.replace(entry, advice=advice)
         return _by_entry(event, entry, subject, evidence, cascade, episode, log, context)
@@ -536,16 +536,16 @@ def _chain(first: LogRecord, episode: Episode) -> list[LogRecord]:
 def own_words(event: LogRecord) -> str:
     """Return what a line says, without its prefixes, as a quotation."""
     details = event.details
-    said = details.error or details.message or event.record.text.strip()
+    message = details.error or details.message or event.record.text.strip()
     if event.kind == "exception":
-        said = ": ".join(filter(None, (details.type, details.message)))
+        message = ": ".join(filter(None, (details.type, details.message)))
     elif "NCCL WARN " in event.record.text:
-        said = event.record.text.partition("NCCL WARN ")[2]
-    if said.find("Reason: ") > _QUOTED_CHARS_MAX // 2:
-        said = said[said.index("Reason: ") :]
+        message = event.record.text.partition("NCCL WARN ")[2]
+    if message.find("Reason: ") > _QUOTED_CHARS_MAX // 2:
+        message = message[message.index("Reason: ") :]
     is_unknown = event.cause is not None and event.cause.is_catch_all
     limit = _EXCEPTION_CHARS_MAX if is_unknown else _QUOTED_CHARS_MAX
-    return f'"{said[:limit].strip()}"'
+    return f'"{message[:limit].strip()}"'
 
 
 def entry_finding(
@@ -758,18 +758,18 @@ def _other_roots(subject: Subject, episode: Episode) -> str:
 
 
 def _plain_exit(
-    event: LogRecord, subject: Subject, evidence: Evidence, said: EvidenceLine | None, more: str
+    event: LogRecord, subject: Subject, evidence: Evidence, message: EvidenceLine | None, more: str
 ) -> Finding:
     code = exit_code(event)
     why = f"A rank ended by itself with exit code {code}, and no known line says why.{more}"
-    if said is not None:
-        why += f' The error before it: "{said.text[-_QUOTED_CHARS_MAX:]}".'
+    if message is not None:
+        why += f' The error before it: "{message.text[-_QUOTED_CHARS_MAX:]}".'
     return finding(
         "job.rank_exit",
         subject,
         why,
         is_vague=True,
-        evidence=dict.fromkeys(filter(None, (said, *evidence))),
+        evidence=dict.fromkeys(filter(None, (message, *evidence))),
         culprit="none",
         response="page",
         repair="investigate",

@@ -172,7 +172,7 @@ def _collective_waits(waits: list[LogRecord], log: TrainingLog, context: Context
         rank = event.record.rank
         if rank is None:
             continue
-        mine = records.setdefault(rank, {})
+        rank_groups = records.setdefault(rank, {})
         signal = to_signal(event.record, 0.0)
         payload = None if signal is None else validate(signal)[1]
         reported: dict[str, GroupRecord] = {}
@@ -181,11 +181,14 @@ def _collective_waits(waits: list[LogRecord], log: TrainingLog, context: Context
         elif isinstance(payload, CollectiveTimeoutPayload):
             reported = timeout_record(payload)
         for name, record in reported.items():
-            mine[name] = mine[name] | record if name in mine else record
+            rank_groups[name] = rank_groups[name] | record if name in rank_groups else record
     progress = read_records(records)
-    names = {name for mine in progress.values() for name in mine}
+    names = {name for rank_groups in progress.values() for name in rank_groups}
     # A log does not say who is in a group: only those that print are known.
-    groups = {name: [[rank for rank, mine in progress.items() if name in mine]] for name in names}
+    groups = {
+        name: [[rank for rank, rank_groups in progress.items() if name in rank_groups]]
+        for name in names
+    }
     found = find_waits(progress, groups, len(progress))
     printed = {event.record.rank for event in waits}
     filed = {rank for source in log.sources if (rank := rank_of_file(source.name)) is not None}
@@ -286,8 +289,8 @@ def _desync(
     if head is not None and head.desync:
         ranks = list(head.ranks)
         text = f"{head.text[:1].upper()}{head.text[1:]}: the program's order differs."
-        odd = [event for event in waits if event.record.rank in ranks]
-        lines = odd[:2] + [event for event in waits if event not in odd][:4]
+        outlier_events = [event for event in waits if event.record.rank in ranks]
+        lines = outlier_events[:2] + [event for event in waits if event not in outlier_events][:4]
     else:
         ranks = [event.record.rank for event in mismatch if event.record.rank is not None][:1]
         text = "Ranks called different collectives: the program's order differs."
@@ -469,8 +472,8 @@ def _status(event: LogRecord) -> int | None:
     return event.details.status
 
 
-def _same_gid(one: str, other: str) -> bool:
-    return one.lower().removeprefix("::ffff:") == other.lower().removeprefix("::ffff:")
+def _same_gid(gid: str, other: str) -> bool:
+    return gid.lower().removeprefix("::ffff:") == other.lower().removeprefix("::ffff:")
 
 
 def _local_nic(event: LogRecord, context: Context) -> str | None:
@@ -498,7 +501,7 @@ def find_recovered_errors(episode: Episode, log: TrainingLog, context: Context) 
         return []
     slower = log.figures.slowdown()
     degraded = slower is not None and slower >= SLOWER_RATIO
-    place = _local_place(serious, context)
+    subject = _local_place(serious, context)
     speed = (
         f" Steps last {slower:.2f} times as long since."
         if degraded and slower
@@ -515,7 +518,7 @@ def find_recovered_errors(episode: Episode, log: TrainingLog, context: Context) 
     return [
         finding(
             "link.errors",
-            place | context.job_subject,
+            subject | context.job_subject,
             "A transport error was survived: the library went on over what is left."
             + speed
             + " A restart would cost more than it saves.",
@@ -536,15 +539,15 @@ def _is_bad_event(event: LogRecord) -> bool:
 
 def _local_place(events: list[LogRecord], context: Context) -> Subject:
     """Return the node, device and port that most lines name on their own side."""
-    places = Counter(
+    nic_counts = Counter(
         (event.record.node or context.node, event.details.nic)
         for event in events
         if event.details.nic
     )
-    if not places:
+    if not nic_counts:
         nodes = Counter(event.record.node for event in events if event.record.node)
         return Subject(node=nodes.most_common(1)[0][0] if nodes else None)
-    (node, nic), _ = places.most_common(1)[0]
+    (node, nic), _ = nic_counts.most_common(1)[0]
     return Subject(node=node, nic=nic, port=_port_of(nic, events))
 
 
@@ -708,9 +711,12 @@ def _by_counting(hard: list[Complaint], events: list[LogRecord], context: Contex
         )
     if ports:
         (node, nic), _ = ports.most_common(1)[0]
-        place = Subject(node=node, nic=nic, port=_port_of(nic, events))
+        subject = Subject(node=node, nic=nic, port=_port_of(nic, events))
         return _nic(
-            place, "Its own port reported an error before the transport gave up.", evidence, context
+            subject,
+            "Its own port reported an error before the transport gave up.",
+            evidence,
+            context,
         )
     if events:  # an NCCL before 2.19 does not name the device
         nodes = Counter(event.record.node or context.node for event in events)
@@ -740,7 +746,7 @@ def _by_counting(hard: list[Complaint], events: list[LogRecord], context: Contex
 
 
 def _nic(
-    place: Subject,
+    subject: Subject,
     why: str,
     evidence: Sequence[EvidenceLine],
     context: Context,
@@ -748,7 +754,7 @@ def _nic(
 ) -> Finding:
     return finding(
         fault,
-        place | context.job_subject,
+        subject | context.job_subject,
         f"The job lost its transport. {why}",
         evidence=evidence,
         response="restart",

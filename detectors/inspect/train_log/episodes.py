@@ -152,7 +152,7 @@ def _by_setup(
         is_of_start = found.fault == "job.start_failed" and not _is_of_a_line(found, context)
         if not (is_open or is_of_start):
             return None
-    logged, entry = min(entries, key=lambda each: each[1].is_general)
+    logged, entry = min(entries, key=lambda item: item[1].is_general)
     if found is not None and _is_own_failure(found) and is_before(_first(found, episode), logged):
         return None  # the others wait in vain for a rank that has failed
     lines = [other.evidence() for other, same in entries if same is entry]
@@ -187,9 +187,9 @@ def _with_reason(found: Finding, episode: Episode, context: Context) -> Finding:
     is_wrapper = first.kind == "exception" and "NCCL error" in first.record.text
     evidence = tuple(dict.fromkeys((reason.evidence(), *found.evidence)))
     if has_entry and not is_wrapper:
-        said = f"{found.explanation} Before that, NCCL warned: {own_words(reason)}."
+        explanation = f"{found.explanation} Before that, NCCL warned: {own_words(reason)}."
         is_earlier = is_before(reason, first)
-        return replace(found, explanation=said, evidence=evidence) if is_earlier else found
+        return replace(found, explanation=explanation, evidence=evidence) if is_earlier else found
     headline = "NCCL gives a reason that Outrider does not know"
     unknown = finding(
         found.fault if is_wrapper or found.fault == "job.start_failed" else "job.rank_exit",
@@ -359,9 +359,11 @@ def _find_fatal_cause(
 
 def _runtime_error(episode: Episode) -> str:
     """Return the outcome for an `unhandled cuda error`; RCCL uses these words for HIP, too."""
-    said = episode.of("nccl_error", "nccl_warn")
+    nccl_events = episode.of("nccl_error", "nccl_warn")
     return (
-        _HIP_ERROR if any(_AMD_LIBRARY.search(event.record.text) for event in said) else _CUDA_ERROR
+        _HIP_ERROR
+        if any(_AMD_LIBRARY.search(event.record.text) for event in nccl_events)
+        else _CUDA_ERROR
     )
 
 
@@ -393,10 +395,10 @@ def _failed_setup(episode: Episode, log: TrainingLog, context: Context) -> Findi
     evidence = [event.evidence() for event in failed[:8]]
     of_nccl = episode.of("nccl_error")
     if failed[0].kind == "nccl_error" or (of_nccl and failed[0].kind == "exception"):
-        said = f" Its own words: {own_words(of_nccl[0])}."
+        quote = f" Its own words: {own_words(of_nccl[0])}."
         is_of_cuda = of_nccl[0].details.code in _CUDA_FAILURE_CODES
         name = _runtime_error(episode) if is_of_cuda else "nccl_failed_without_reason"
-        return outcome_finding(name, context.job_subject, evidence, context, said)
+        return outcome_finding(name, context.job_subject, evidence, context, quote)
     return start_finding(failed[0], context.job_subject, evidence, context)
 
 

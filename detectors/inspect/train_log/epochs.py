@@ -40,4 +40,4 @@ def with_epoch_headings(
         counted = match.start()
         if offset not in known:
             added.append((offset, Record(kind="epoch", text=f"E{match[0].decode().strip()}")))
-    return sorted(added + records, key=lambda one: one[0]) if added else records
+    return sorted(added + records, key=lambda item: item[0]) if added else records

@@ -46,8 +46,13 @@ def _being_imported(frames: Sequence[TracebackFrame]) -> str:
 def _first_among(
     features: Sequence[TrainingFeature], frames: Sequence[TracebackFrame]
 ) -> TrainingFeature | None:
-    places = [f"{frame.path}:{frame.function}" for frame in frames]
+    locations = [f"{frame.path}:{frame.function}" for frame in frames]
     return next(
-        (feature for place in places for feature in features if re.search(feature.frame, place)),
+        (
+            feature
+            for location in locations
+            for feature in features
+            if re.search(feature.frame, location)
+        ),
         None,
     )

@@ -204,14 +204,14 @@ class Figures:
         files = self._files.values()
         bad = set().union(*(lines.bad_ranks for lines in files))
         printers = set().union(*(lines.printers for lines in files))
-        odd = bad.pop() if len(bad) == 1 and len(printers) > 1 else None
-        found = [found for lines in files for found in lines.findings(odd, end)]
+        outlier = bad.pop() if len(bad) == 1 and len(printers) > 1 else None
+        found = [found for lines in files for found in lines.findings(outlier, end)]
         found.sort(
             key=lambda found: ORDER.index(found.fault) if found.fault in ORDER else len(ORDER)
         )
-        loud = [candidate for candidate in found if candidate.severity >= RESPONSES.index("page")]
+        severe = [candidate for candidate in found if candidate.severity >= RESPONSES.index("page")]
         shown = [candidate for candidate in found if candidate.severity] or found
-        return (loud or [found for found in shown if found.state == "open"] or shown)[:1]
+        return (severe or [found for found in shown if found.state == "open"] or shown)[:1]
 
 
 class StepLines:
@@ -220,12 +220,12 @@ class StepLines:
     def __init__(self, context: Context, source: str) -> None:
         self._context = context
         self._source = source
-        seats = [(_NO_NODE, -1)] * (max(context.ranks, default=RANKS_MAX - 1) + 1)
+        slots = [(_NO_NODE, -1)] * (max(context.ranks, default=RANKS_MAX - 1) + 1)
         for rank, (node, gpu) in context.ranks.items():
-            seats[rank] = (node, -1 if gpu is None else gpu)
+            slots[rank] = (node, -1 if gpu is None else gpu)
         self._job = context.job_name or _NO_JOB
-        self._fleet = Fleet(jobs=(Job(job=self._job, slots=tuple(seats)),))
-        self._size = len(seats)
+        self._fleet = Fleet(jobs=(Job(job=self._job, slots=tuple(slots)),))
+        self._size = len(slots)
         self._begin_run()
         self._has_ended = False
         self._earlier: list[Finding] = []
@@ -609,9 +609,9 @@ class StepLines:
         level = self._level()
         if found.fault != "job.loss_spike" or found.state != "open" or level is None:
             return found
-        if not (said := self._evaluations.without_harm(level)):
+        if not (note := self._evaluations.without_harm(level)):
             return found
-        why = f"{found.explanation} {said}"
+        why = f"{found.explanation} {note}"
         return replace(found, explanation=why, response="watch", state="resolved", next_steps=())
 
     def _finding(self, vote: Vote, odd_rank: int | None) -> Finding:

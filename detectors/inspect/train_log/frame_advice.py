@@ -29,12 +29,12 @@ def where_raised(frames: Sequence[TracebackFrame]) -> str:
     last = frames[0]
     own = next((frame for frame in frames if frame.is_own), last)
     called = "" if own is last else f", called from {own.place}"
-    said = f" It was raised in {last.place}{called}."
+    sentence = f" It was raised in {last.place}{called}."
     if last.code and not last.code.startswith("raise "):  # that only repeats the message
-        said += f" The line that failed is `{last.code}`."
+        sentence += f" The line that failed is `{last.code}`."
     if own is not last and own.code:
-        said += f" The program's own line is `{own.code}`."
-    return said
+        sentence += f" The program's own line is `{own.code}`."
+    return sentence
 
 
 def exception_of(frame: TracebackFrame) -> str | None:

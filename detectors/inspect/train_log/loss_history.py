@@ -42,25 +42,25 @@ def analyze(sources: Sequence[Source], context: Context) -> list[Finding]:
             found += _judge(name, points, end, source, context)
     if len(errors) == len(sources):
         raise errors[0]
-    for one in errors:
-        sources[0].note(f"skipped: {one}")
+    for parse_error in errors:
+        sources[0].note(f"skipped: {parse_error}")
     return found
 
 
 def _judge(
     name: str, points: list[Point], end: End, source: Source, context: Context
 ) -> list[Finding]:
-    figures = Figures(context, "history")
+    metrics = Figures(context, "history")
     for point in points:
-        figures.step(_record(point), point.line, source.file)
+        metrics.step(_record(point), point.line, source.file)
     prefix = f"Run {name}: " if name else ""
     return [
-        replace(found, explanation=prefix + found.explanation) for found in figures.findings(end)
+        replace(found, explanation=prefix + found.explanation) for found in metrics.findings(end)
     ]
 
 
 def _record(point: Point) -> Record:
-    figures = StepPayload(
+    payload = StepPayload(
         loss=point.loss,
         grad_norm=UNSET if point.grad_norm is None else point.grad_norm,
         lr=UNSET if point.lr is None else point.lr,
@@ -69,5 +69,5 @@ def _record(point: Point) -> Record:
     text = f"step {point.step}: {point.name} {point.loss:.6g}"
     if point.grad_norm is not None:
         text += f", gradient norm {point.grad_norm:.4g}"
-    step = Step(number=point.step, figures=figures)
+    step = Step(number=point.step, figures=payload)
     return Record(kind="step", text=text, step=step)

@@ -163,5 +163,7 @@ def at_the_end(found: Finding, levels: Levels, last: float) -> Finding:
 
 
 def _note(found: Finding, why: str) -> Finding:
-    said = f"{found.explanation} {why}"
-    return replace(found, explanation=said, response="ignore", state="resolved", next_steps=())
+    explanation = f"{found.explanation} {why}"
+    return replace(
+        found, explanation=explanation, response="ignore", state="resolved", next_steps=()
+    )

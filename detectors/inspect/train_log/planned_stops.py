@@ -148,8 +148,8 @@ def find_planned_stop(
     if plan.kind == "signal_received":
         words += "; if nobody meant that, find the signal's sender, and start it without a terminal"
     is_handled = episode.of("done") or any(event.kind == "saved" for event in episode.progress)
-    went_on = episode.recovered and not episode.restarted
-    if plan.details.signal in ("SIGHUP", "1") and not (is_handled or went_on):
+    continued = episode.recovered and not episode.restarted
+    if plan.details.signal in ("SIGHUP", "1") and not (is_handled or continued):
         return hangup_finding(plan.evidence(), context)
     return finding(
         "job.planned_stop",

@@ -89,8 +89,8 @@ def _crashed_alike(episode: Episode) -> int:
 
 
 def _with_all_alike(found: Finding, count: str) -> Finding:
-    said = f"All {count} failed alike, which points to the software or its settings."
-    return replace(found, explanation=f"{found.explanation} {said}")
+    sentence = f"All {count} failed alike, which points to the software or its settings."
+    return replace(found, explanation=f"{found.explanation} {sentence}")
 
 
 def _with_suspects(found: Finding, ranks: Sequence[int], how: str, context: Context) -> Finding:

@@ -301,8 +301,8 @@ class TrainingLog:
 
     def has_ended_well(self) -> bool:
         """Return whether the run has made its last step, or has printed its regular end."""
-        says_end = bool(self.episodes) and bool(self.episodes[-1].of("finished"))
-        if says_end or self._says_only_done():
+        has_finish_line = bool(self.episodes) and bool(self.episodes[-1].of("finished"))
+        if has_finish_line or self._says_only_done():
             return True
         if self.figures.has_made_last_step() and not any(map(_has_keras_epochs_left, self.sources)):
             return True
@@ -780,7 +780,7 @@ def _year_in(source: Source) -> int:
 
 def _read(source: Source, year: int, log: TrainingLog) -> Iterator[LogRecord]:
     """Yield the records of a file; its figures are analyzed at once, in the file's own order."""
-    figures = log.figures
+    metrics = log.figures
     last = None
     before = b""
     scanner = Scanner(book=log.messages)
@@ -820,16 +820,16 @@ def _read(source: Source, year: int, log: TrainingLog) -> Iterator[LogRecord]:
             line = number + offset
             if record.step is not None:
                 source.is_understood = True
-                figures.step(record, line, file)
+                metrics.step(record, line, file)
             elif record.kind == "stage":
-                figures.heading(record, file)
+                metrics.heading(record, file)
                 continue
             else:
                 source.is_understood |= record.kind not in _SAY_NOTHING
                 if record.kind in ("loss_line", "progress"):
-                    figures.result(record, file)
+                    metrics.result(record, file)
                 elif record.kind == "finished":
-                    figures.ended(file)
+                    metrics.ended(file)
                 else:
                     log.machines.add(line, record)
             placed = LogRecord(line, file, record, last)
@@ -876,7 +876,7 @@ def _with_serious(
         line = last_message(line)
         if _SERIOUS.search(without_mentions(line).encode()):
             added.append((offset, make_record("unread", line[:LINE_CHARS_MAX], {}, year)))
-    return sorted(records + added, key=lambda one: one[0]) if added else records
+    return sorted(records + added, key=lambda item: item[0]) if added else records
 
 
 def _only_describes_machine(line: str, log: TrainingLog) -> bool:

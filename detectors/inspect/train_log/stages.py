@@ -55,7 +55,7 @@ def with_headings(
         if match := _HEADING.match(text):
             details = Details(section=match[1].lower(), number=int(match[2]))
             added.append((offset, Record(kind="stage", text=text, details=details)))
-    return sorted(added + records, key=lambda one: one[0]) if added else records
+    return sorted(added + records, key=lambda item: item[0]) if added else records
 
 
 class StageMarks:

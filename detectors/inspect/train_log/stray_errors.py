@@ -25,8 +25,8 @@ def drop_stray_errors(log: TrainingLog, context: Context) -> None:
             _excuse(episode, source, log.strays.get(source.file, []))
         dropped = [event for event in episode.records if event.line in excused[event.file]]
         if dropped:
-            place = dropped[0].evidence().place
-            context.explain(f"the traceback at {place} is dropped: it did not end its process")
+            location = dropped[0].evidence().place
+            context.explain(f"the traceback at {location} is dropped: it did not end its process")
         episode.counts -= Counter(event.kind for event in dropped)
         episode.records = kept(episode.records)
     log.unread = kept(log.unread)

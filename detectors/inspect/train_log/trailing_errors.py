@@ -46,14 +46,14 @@ def with_known_last_words(
         return [_explained(candidate, log, context) for candidate in found]
     for source in () if log.has_ended_well() else log.sources:
         end, _ = next(source.last_lines(), (0, ""))
-        if (said := _last_words(source, end + 1, None, log, context)) is not None:
-            return [said]
-        if (said := _above_cut_traceback(source, log, context)) is not None:
-            return [said]
-        if (said := _raised_by_last_line(source, log, context)) is not None:
-            return [said]
-        if (said := _of_destructor(source, log, context)) is not None:
-            return [said]
+        if (trailing := _last_words(source, end + 1, None, log, context)) is not None:
+            return [trailing]
+        if (trailing := _above_cut_traceback(source, log, context)) is not None:
+            return [trailing]
+        if (trailing := _raised_by_last_line(source, log, context)) is not None:
+            return [trailing]
+        if (trailing := _of_destructor(source, log, context)) is not None:
+            return [trailing]
     return []
 
 
@@ -96,12 +96,12 @@ def _above_cut_traceback(source: Source, log: TrainingLog, context: Context) -> 
     lines = [event.evidence() for event in log.unread if event.file == source.file]
     if (cut := last_cut_traceback(lines)) is None:
         return None
-    said = _last_words(source, cut.line, None, log, context)
-    entry = log.messages.named(said.data.message or "") if said else None
-    if said is None or entry is None or entry.is_general:
+    trailing = _last_words(source, cut.line, None, log, context)
+    entry = log.messages.named(trailing.data.message or "") if trailing else None
+    if trailing is None or entry is None or entry.is_general:
         return None
-    why = f"{said.explanation} The traceback below it is cut off before its exception."
-    return replace(said, explanation=why, evidence=(*said.evidence, cut))
+    why = f"{trailing.explanation} The traceback below it is cut off before its exception."
+    return replace(trailing, explanation=why, evidence=(*trailing.evidence, cut))
 
 
 def _by_trace(found: Finding, log: TrainingLog) -> Finding:
@@ -140,8 +140,8 @@ def _explained(found: Finding, log: TrainingLog, context: Context) -> Finding:
     if is_far and parse_line(first.text, book=log.messages) is None:
         first = rest[0]
     sources = (source for source in log.sources if source.file == first.file)
-    said = (_last_words(source, first.line + 1, found, log, context) for source in sources)
-    return next(said, None) or _of_worker(found, log)
+    trailing = (_last_words(source, first.line + 1, found, log, context) for source in sources)
+    return next(trailing, None) or _of_worker(found, log)
 
 
 def _of_worker(candidate: Finding, log: TrainingLog) -> Finding:

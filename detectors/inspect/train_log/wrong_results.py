@@ -191,9 +191,9 @@ def _reruns(log: TrainingLog, context: Context) -> list[Finding]:
     if "persistent" in by_verdict:
         # The line of the second rerun is printed by the other, good device: the suspect is the
         # device of the first.
-        place = _place(by_verdict.get("repeats_here"), log, context)
+        subject = _place(by_verdict.get("repeats_here"), log, context)
         text = "The same step gives another answer on another GPU: the first GPU computes wrong."
-        return [_sdc(place, lines, text, "drain")]
+        return [_sdc(subject, lines, text, "drain")]
     if "correct" in by_verdict:
         return [
             _spoiled(
@@ -261,13 +261,13 @@ def _transient_errors(
 
     One device did so again and again, many devices once, or one once.
     """
-    place, steps = max(transient, key=lambda transient: len(transient.steps))
+    subject, steps = max(transient, key=lambda transient: len(transient.steps))
     if len(steps) >= REPEATS_TO_DRAIN:
         text = (
             f"{len(steps)} times a repeated step gave another answer on this one GPU, with the "
             "same data and code: wrong arithmetic, not bad data."
         )
-        return _sdc(place, lines, text, "drain")
+        return _sdc(subject, lines, text, "drain")
     if len(transient) >= DEVICES_TO_BLAME_CODE:
         return _spoiled(
             None,
@@ -281,7 +281,7 @@ def _transient_errors(
         "One result that did not repeat on the same GPU. Once proves nothing; a second one on "
         "this GPU would."
     )
-    return _sdc(place, lines, text, "watch")
+    return _sdc(subject, lines, text, "watch")
 
 
 def _transient(verdicts: list[LogRecord], log: TrainingLog, context: Context) -> list[_Transient]:
@@ -290,12 +290,14 @@ def _transient(verdicts: list[LogRecord], log: TrainingLog, context: Context) ->
     for event in verdicts:
         if event.details.verdict != "transient":
             continue
-        place = _place(event, log, context)
-        is_known = place.gpu is not None
-        key = Subject(node=place.node, gpu=place.gpu) if is_known else Subject(rank=place.rank)
+        subject = _place(event, log, context)
+        is_known = subject.gpu is not None
+        key = (
+            Subject(node=subject.node, gpu=subject.gpu) if is_known else Subject(rank=subject.rank)
+        )
         unexpected = _unexpected_before(event, log)
         step = event.details.step or (unexpected.details.step if unexpected else None)
-        devices.setdefault(key, _Transient(place, set())).steps.add(step)
+        devices.setdefault(key, _Transient(subject, set())).steps.add(step)
     return list(devices.values())
 
 
@@ -326,11 +328,11 @@ def _place(event: LogRecord | None, log: TrainingLog, context: Context) -> Subje
 
 
 def _sdc(
-    place: Subject, lines: list[EvidenceLine], explanation: str, response: Response
+    subject: Subject, lines: list[EvidenceLine], explanation: str, response: Response
 ) -> Finding:
     return finding(
         "gpu.sdc",
-        place,
+        subject,
         explanation,
         evidence=lines,
         response=response,

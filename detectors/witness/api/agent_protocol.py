@@ -182,11 +182,11 @@ class _AgentProtocol(asyncio.Protocol):
 
     def _agent(self, authorization: bytes) -> Caller | None:
         """Return the agent that a header proves; it is verified again after each revocation."""
-        pages, proven = self._shared.pages, self._proven
-        if proven is not None and proven[0] == authorization and proven[1] == pages.revocations:
+        routes, proven = self._shared.pages, self._proven
+        if proven is not None and proven[0] == authorization and proven[1] == routes.revocations:
             return proven[2]
-        if (caller := pages.agent(authorization.decode(), self._transport)) is not None:
-            self._proven = (authorization, pages.revocations, caller)
+        if (caller := routes.agent(authorization.decode(), self._transport)) is not None:
+            self._proven = (authorization, routes.revocations, caller)
         return caller
 
     def _begin(self, size_bytes: int) -> None:

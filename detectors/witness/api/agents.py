@@ -109,15 +109,15 @@ class SignalIntake:
         return fresh, last
 
     def _is_duplicate(self, name: list[str], credential: str | None) -> bool:
-        place = signal_number(name[3])
-        if place is None:
+        index = signal_number(name[3])
+        if index is None:
             return False
         # Without the start: the numbers grow over restarts of the agent.
         sender = f"{credential or ''}/{name[0]}/{name[1]}"
         known = self._last.get(sender)
-        if known is not None and place <= known:
+        if known is not None and index <= known:
             return True
-        self._last[sender] = place
+        self._last[sender] = index
         self._last.move_to_end(sender)
         if len(self._last) > self._senders_max:
             self._last.popitem(last=False)
@@ -141,7 +141,7 @@ def _ranks_on_our_clock(
     table = summary.data
     if "observed_s" in table["same"] or "observed_s" in table["each"]:
         singles = restart_summaries.expand(summary)
-        return [_on_our_clock(one, now, sent, is_same_boot) for one in singles]
+        return [_on_our_clock(signal, now, sent, is_same_boot) for signal in singles]
     observed = [now - _age(made, now, sent, is_same_boot) for made in table["times"]]
     return [restart_summaries.on_other_clock(summary, now, observed)]
 
@@ -210,8 +210,8 @@ def pass_on(
 ) -> None:
     """Give `sink` what an agent may say with a signal; of a summary, that of each rank."""
     expand = _EXPAND.get(signal.kind)
-    for one in expand(signal) if expand else (signal,):
-        for admitted in rights.admit(sender, one, signal.t) if rights else (one,):
+    for single in expand(signal) if expand else (signal,):
+        for admitted in rights.admit(sender, single, signal.t) if rights else (single,):
             sink(admitted)
 
 

@@ -161,7 +161,10 @@ def with_approval(incident: StoredIncident, policy: Policy) -> msgspec.Raw:
     if policy.approval_seconds:
         end = datetime.fromisoformat(waits.since) + timedelta(seconds=policy.approval_seconds)
         until = end.isoformat(timespec="seconds").replace("+00:00", "Z")
-    actions = [f"{one.action} of {one.on}" if one.on else one.action for one in waits.actions]
+    actions = [
+        f"{action.action} of {action.on}" if action.on else action.action
+        for action in waits.actions
+    ]
     approval = {
         "for": actions,
         "since": waits.since,
@@ -182,20 +185,20 @@ def pause_of(controls: Iterable[Control]) -> PauseView | None:
 
 
 def _add_once(
-    pages: Pages, fleet: Callable[[], Fleet], policy: Policy, kind: str, key: str
+    routes: Pages, fleet: Callable[[], Fleet], policy: Policy, kind: str, key: str
 ) -> None:
     """Add a command that is carried out once. `key`: names its target in the body."""
-    ledger = pages.ledger
+    ledger = routes.ledger
 
     async def post(request: web.Request) -> web.Response:
         body = await small_body(request)
         target = _text(body, key) if key else "*"
-        scope = pages.scope(request, Role.OPERATOR)
-        origin = _origin(body, pages.caller(request))
+        scope = routes.scope(request, Role.OPERATOR)
+        origin = _origin(body, routes.caller(request))
         if key == "job":
             _check_own_job(scope, fleet(), target)
         if key == "incident":
-            found = await find_incident(ledger, target, pages.scope(request))
+            found = await find_incident(ledger, target, routes.scope(request))
             if not scope.owns(found.view()):
                 raise Refusal(403, "team", "this incident is not about your team's jobs alone")
             target = found.incident
@@ -205,24 +208,24 @@ def _add_once(
             await check_node(ledger, fleet(), target)
         elif key == "job":
             await check_job(ledger, fleet(), target, scope)
-            status = await pages.status()
+            status = await routes.status()
             check_restart(status, policy, target, "saved" if kind == "save" else "restarted")
             await check_no_restart_pending(ledger, status, policy, target)
         if kind == "move":
             node = _text(body, "node")
-            history = pages.recent_state.jobs.get(target)
+            history = routes.recent_state.jobs.get(target)
             if history is None or all(name != node for name, _ in history.slots):
                 raise Refusal(409, "move", f"job {target} has no ranks on {node!r}")
             origin = msgspec.structs.replace(origin, nodes=(node,))
         await put_command(ledger, kind, target, origin)
         return answer({"ok": True, "order": kind, "target": target})
 
-    pages.add("POST", f"/v1/{kind}", post, Role.OPERATOR, teams=key in ("incident", "job"))
+    routes.add("POST", f"/v1/{kind}", post, Role.OPERATOR, teams=key in ("incident", "job"))
 
 
-def _add_lasting(pages: Pages, fleet: Callable[[], Fleet]) -> None:
+def _add_lasting(routes: Pages, fleet: Callable[[], Fleet]) -> None:
     """Add the commands that last until they end or are taken back: maintenance and pause."""
-    ledger = pages.ledger
+    ledger = routes.ledger
 
     async def maintenance(request: web.Request) -> web.Response:
         body = await small_body(request)
@@ -240,7 +243,7 @@ def _add_lasting(pages: Pages, fleet: Callable[[], Fleet]) -> None:
             raise Refusal(
                 400, "format", f"seconds must be above 0 and at most {MAINTENANCE_SECONDS_MAX:g}"
             )
-        scope = pages.scope(request, Role.OPERATOR)
+        scope = routes.scope(request, Role.OPERATOR)
         if what == "node" and not scope.is_site:
             raise Refusal(403, "team", "nodes are maintained by the site's operators")
         _check_own_job(scope, fleet(), target)
@@ -252,7 +255,7 @@ def _add_lasting(pages: Pages, fleet: Callable[[], Fleet]) -> None:
             kind="maintenance",
             key=target,
             body=encode_body(
-                msgspec.structs.replace(_origin(body, pages.caller(request)), what=what)
+                msgspec.structs.replace(_origin(body, routes.caller(request)), what=what)
             ),
             seconds_left=float(seconds),
         )
@@ -272,28 +275,28 @@ def _add_lasting(pages: Pages, fleet: Callable[[], Fleet]) -> None:
         on = body.get("on", True)
         if not isinstance(on, bool):
             raise Refusal(400, "format", "on must be true or false")
-        origin = _origin(body, pages.caller(request))
+        origin = _origin(body, routes.caller(request))
         dated = msgspec.structs.replace(origin, wall=iso(ledger.clock.wall()))
         command = Control(kind="pause", key="*", body=encode_body(dated))
         await (ledger.put_control(command) if on else _end(ledger, command))
         return answer({"ok": True, "order": "pause", "on": on})
 
-    pages.add("POST", "/v1/maintenance", maintenance, Role.OPERATOR, teams=True)
-    pages.add("POST", "/v1/pause", pause, Role.OPERATOR)
+    routes.add("POST", "/v1/maintenance", maintenance, Role.OPERATOR, teams=True)
+    routes.add("POST", "/v1/pause", pause, Role.OPERATOR)
 
 
-def _add_revocation(pages: Pages, fleet: Callable[[], Fleet]) -> None:
+def _add_revocation(routes: Pages, fleet: Callable[[], Fleet]) -> None:
     """Add the command that refuses the credentials issued to a node so far."""
-    ledger = pages.ledger
+    ledger = routes.ledger
 
     async def revoke(request: web.Request) -> web.Response:
         body = await small_body(request)
         node = _text(body, "node")
         await check_node(ledger, fleet(), node)
-        used = pages.newest_credential(node)
+        used = routes.newest_credential(node)
         # The clock of the machine where it was issued may be ahead of this one's.
         newest = max(int(ledger.clock.wall() * 1000), used.generation if used is not None else 0)
-        origin = _origin(body, pages.caller(request))
+        origin = _origin(body, routes.caller(request))
         await ledger.put_control(
             Control(
                 kind=REVOKED,
@@ -311,7 +314,7 @@ def _add_revocation(pages: Pages, fleet: Callable[[], Fleet]) -> None:
         await ledger.put_audit([entry])
         return answer({"ok": True, "order": "revoke", "target": node})
 
-    pages.add("POST", "/v1/revoke", revoke, Role.OPERATOR)
+    routes.add("POST", "/v1/revoke", revoke, Role.OPERATOR)
 
 
 async def _end(ledger: Ledger, command: Control) -> None:
@@ -355,7 +358,7 @@ def suggest(name: str, known: Iterable[str], what: str) -> str:
 def _check_own_job(scope: JobScope, fleet: Fleet, job: str) -> None:
     """Refuse another team's job, and one with a node's name: maintenance goes by the name alone."""
     if not scope.is_site and (
-        not scope.has_job(job) or any(one.node == job for one in fleet.nodes)
+        not scope.has_job(job) or any(entry.node == job for entry in fleet.nodes)
     ):
         raise Refusal(403, "team", f"{job!r} is not a job of your team")
 
@@ -363,7 +366,7 @@ def _check_own_job(scope: JobScope, fleet: Fleet, job: str) -> None:
 async def list_incidents(ledger: Ledger, scope: JobScope, limit: int) -> list[StoredIncident]:
     """Return the newest incidents that concern some jobs."""
     found = await ledger.incidents(limit if scope.is_site else max(limit, INCIDENTS_MAX))
-    return [one for one in found if scope.is_touched_by(one.json)][:limit]
+    return [incident for incident in found if scope.is_touched_by(incident.json)][:limit]
 
 
 async def find_incident(ledger: Ledger, name: str, scope: JobScope = WHOLE_SITE) -> StoredIncident:
@@ -376,14 +379,14 @@ async def find_incident(ledger: Ledger, name: str, scope: JobScope = WHOLE_SITE)
     if found is not None and scope.is_touched_by(found.json):
         return found
     ids = [incident.incident for incident in await list_incidents(ledger, scope, INCIDENTS_MAX)]
-    matching = sorted(one for one in ids if one.startswith(name))
+    matching = sorted(incident_id for incident_id in ids if incident_id.startswith(name))
     if matching:
         raise Refusal(
             404,
             "unknown",
             f"{len(matching)} incidents begin with {name!r}: {', '.join(matching[:NEAREST_MAX])}",
         )
-    near = suggest(name, (one[:SHORT] for one in ids), "incidents")
+    near = suggest(name, (incident_id[:SHORT] for incident_id in ids), "incidents")
     raise Refusal(404, "unknown", f"no incident begins with {name!r}{near}")
 
 

@@ -28,21 +28,25 @@ OUTAGE_SECONDS_MAX: Final = 90 * 86_400.0
 def add_routes(pages: Pages) -> None:
     """Add the routes. One report is computed at a time, beside the event loop."""
     teams = pages.config.get(SecuritySection).teams
-    turn = asyncio.Lock()
+    lock = asyncio.Lock()
 
     def team_of(job: str) -> str | None:
-        own = (one.name for one in teams if JobScope((one,), pages.namespaces).has_job(job))
+        own = (team.name for team in teams if JobScope((team,), pages.namespaces).has_job(job))
         return next(own, None)
 
     async def report(request: web.Request) -> web.Response:
         scope = pages.scope(request)
-        async with turn:
+        async with lock:
             period, notes = await _read_period(pages, request, scope)
-            spells, more = await pages.leader_history.spells(period.since)
+            intervals, more = await pages.leader_history.spells(period.since)
 
             def compute() -> Report:
-                shown = {job for job in {one.job for one in spells} if scope.has_job(job)}
-                return site_report(period, [one for one in spells if one.job in shown], team_of)
+                shown = {
+                    job for job in {interval.job for interval in intervals} if scope.has_job(job)
+                }
+                return site_report(
+                    period, [interval for interval in intervals if interval.job in shown], team_of
+                )
 
             made = await asyncio.to_thread(compute)
             watched = await pages.history.period_coverage(period.since, period.until)
@@ -55,7 +59,7 @@ def add_routes(pages: Pages) -> None:
 
     async def node(request: web.Request) -> web.Response:
         name = request.query.get("name", "")
-        async with turn:
+        async with lock:
             entries = await pages.history.entries(name)
             if not entries:
                 await check_node(pages.ledger, pages.recent_state.fleet, name)
@@ -66,8 +70,8 @@ def add_routes(pages: Pages) -> None:
         return answer(pages.leader_history.own_goodputs())
 
     async def own_spells(request: web.Request) -> web.Response:
-        spells = await pages.history.spells(number(request, "since", 0, 0, WALL_MAX))
-        return await asyncio.to_thread(answer, spells)
+        intervals = await pages.history.spells(number(request, "since", 0, 0, WALL_MAX))
+        return await asyncio.to_thread(answer, intervals)
 
     pages.add("GET", GOODPUT_PATH, goodputs, Role.VIEWER)
     pages.add("GET", SPELLS_PATH, own_spells, Role.VIEWER)
@@ -76,10 +80,10 @@ def add_routes(pages: Pages) -> None:
 
 
 async def _read_period(
-    pages: Pages, request: web.Request, scope: JobScope
+    routes: Pages, request: web.Request, scope: JobScope
 ) -> tuple[Period, list[str]]:
     """Return what the ledger has of the requested period, and notes on what it may lack."""
-    ledger = pages.ledger
+    ledger = routes.ledger
     now = ledger.clock.wall()
     until = min(now, number(request, "until", now, 0, WALL_MAX))
     since = number(request, "since", max(0.0, until - DEFAULT_SECONDS), 0, WALL_MAX)
@@ -89,27 +93,29 @@ async def _read_period(
     stored = await ledger.incidents(ROWS_MAX, since=earliest)
     notes = [f"only the newest {ROWS_MAX:,} incidents were read"] * (len(stored) == ROWS_MAX)
     quarantined = read_leader_state((await ledger.leader_state()).council).recovery.quarantined
-    for name in set(quarantined.values()) - {one.incident for one in stored}:
+    for name in set(quarantined.values()) - {record.incident for record in stored}:
         stored += filter(None, [await ledger.incident(name)])
     releases: dict[str, list[float]] = {}
     for entry in reversed(await ledger.audit(ROWS_MAX, since=earliest, what="release")):
         releases.setdefault(str(_target(entry)), []).append(_wall(entry))
-    taken_out = [
+    removals = [
         (_wall(entry), str(_target(entry)["node"]), str(entry.incident))
         for entry in reversed(await ledger.audit(ROWS_MAX, since=earliest, what="action"))
         if entry.action in ("quarantine", "drain") and not entry.dry_run
     ]
-    own = await asyncio.to_thread(list, (one for one in stored if scope.is_touched_by(one.json)))
+    own = await asyncio.to_thread(
+        list, (record for record in stored if scope.is_touched_by(record.json))
+    )
     records = await asyncio.to_thread(read_records, own)
     if len(records) < len(own):
         notes.append(f"{len(own) - len(records)} incidents cannot be read and are left out")
     period = Period(
-        site=pages.config.get(SiteSection).name,
-        nodes=len(pages.recent_state.fleet.nodes),
+        site=routes.config.get(SiteSection).name,
+        nodes=len(routes.recent_state.fleet.nodes),
         since=since,
         until=until,
         records=list(records.values()),
-        taken_out=taken_out,
+        taken_out=removals,
         releases=releases,
         quarantined=quarantined,
     )

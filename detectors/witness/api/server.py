@@ -240,8 +240,8 @@ class GuardedSite(web.BaseSite):
             self._port,
             backlog=ACCEPTS_A_TURN,
         )
-        for one in listener.sockets:  # asyncio has one number for both
-            with one.dup() as same:
+        for sock in listener.sockets:  # asyncio has one number for both
+            with sock.dup() as same:
                 same.listen(self._backlog)
 
 
@@ -290,7 +290,7 @@ class Caller:
 
     def teams(self, role: Role) -> tuple[Team, ...]:
         """Return the teams in which it has a role."""
-        return tuple(team for one, team in self.team_roles if one is role)
+        return tuple(team for team_role, team in self.team_roles if team_role is role)
 
 
 _STRANGER = Caller.granted([])
@@ -325,8 +325,10 @@ class Access:
             (token, role, None) for role, some in tokens.items() for token in some
         ]
         for team in self._section.teams:
-            self._tokens += [(one, Role.VIEWER, team) for one in _read(team.viewer_token_file)]
-            self._tokens += [(one, Role.OPERATOR, team) for one in _read(team.operator_token_file)]
+            self._tokens += [(token, Role.VIEWER, team) for token in _read(team.viewer_token_file)]
+            self._tokens += [
+                (token, Role.OPERATOR, team) for token in _read(team.operator_token_file)
+            ]
         self._proxy_secrets = _read(self._section.proxy.secret_file)
         self._proxy_networks = [*map(ipaddress.ip_network, self._section.proxy.addresses)]
 

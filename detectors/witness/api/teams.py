@@ -46,10 +46,10 @@ class JobScope:
 
         All of its pods must be in a team's namespaces: anyone can label a pod with another's job.
         """
-        places = self.namespaces.get(job)
+        job_namespaces = self.namespaces.get(job)
         return self.teams is None or any(
             any(fnmatchcase(job, pattern) for pattern in team.jobs)
-            or (places and places.issubset(team.namespaces))
+            or (job_namespaces and job_namespaces.issubset(team.namespaces))
             for team in self.teams
         )
 
@@ -72,7 +72,7 @@ class JobScope:
             status,
             jobs=jobs,
             training=Training.of(jobs.values()),
-            warnings=[one for one in status.warnings if _is_about_site_or(jobs, one)],
+            warnings=[warning for warning in status.warnings if _is_about_site_or(jobs, warning)],
             open=UNSET if status.open is UNSET else [*filter(self.is_touched_by, status.open)],
             maintenance=[*filter(self.has_job, status.maintenance)],
         )
@@ -83,7 +83,7 @@ WHOLE_SITE: Final = JobScope()
 
 def _is_about_site_or(jobs: Iterable[str], warning: str) -> bool:
     """Return False for a warning about another job; those about one begin with `job NAME: `."""
-    return not warning.startswith("job ") or any(warning.startswith(f"job {one}: ") for one in jobs)
+    return not warning.startswith("job ") or any(warning.startswith(f"job {job}: ") for job in jobs)
 
 
 def _jobs_of(incident: IncidentView) -> list[str]:

@@ -52,8 +52,8 @@ class HistoryFiles:
         if not (self.folder / "FORMAT").exists():
             replace_file(self.folder / "FORMAT", b"%d\n" % FORMAT)
         rows: dict[str, list[bytes]] = {}
-        for spell in spells:
-            rows.setdefault(f"jobs-{_day(spell.end)}", []).append(msgspec.json.encode(spell))
+        for interval in spells:
+            rows.setdefault(f"jobs-{_day(interval.end)}", []).append(msgspec.json.encode(interval))
         for entry in entries:
             rows.setdefault(f"nodes-{_day(entry.wall)}", []).append(msgspec.json.encode(entry))
         for span in spans:

@@ -111,8 +111,8 @@ class JobTime:
         """Divide the time up to a step that was finished at `wall`."""
         account = self._account(job, now, wall - (step_seconds or 0.0))
         is_restarted = (now.launch, now.attempt) != (account.launch, account.attempt)
-        begins_anew = now.launch != account.launch and step <= 1 < account.best
-        if begins_anew or (step < account.step and not is_restarted):
+        starts_from_scratch = now.launch != account.launch and step <= 1 < account.best
+        if starts_from_scratch or (step < account.step and not is_restarted):
             account.step = account.best = -1
             account.began = account.until
             account.trained = account.counted = 0.0
@@ -130,8 +130,8 @@ class JobTime:
         elif is_restarted:
             # The lower quartile: the job may have been slowed by what it was restarted for.
             known = sorted(account.intervals)
-            each = known[len(known) // 4] if known else usual or 0.0
-            lost, work = "restart", each * max(1, step - account.best)
+            seconds_per_step = known[len(known) // 4] if known else usual or 0.0
+            lost, work = "restart", seconds_per_step * max(1, step - account.best)
         else:
             steps = max(1, step - account.step)
             expected = usual * steps if usual else None
@@ -180,9 +180,9 @@ class JobTime:
     def open_spells(self) -> Iterable[Spell]:
         """Yield copies of the spells that may still grow."""
         for account in self.accounts.values():
-            for spell in (account.spell, account.gap()):
-                if spell is not None:
-                    yield msgspec.structs.replace(spell)
+            for interval in (account.spell, account.gap()):
+                if interval is not None:
+                    yield msgspec.structs.replace(interval)
 
     def _account(self, job: str, now: JobNow, wall: float) -> Account:
         account = self.accounts.get(job)
@@ -217,13 +217,13 @@ class JobTime:
         account.until = end
         account.counted += account.gpus * (end - begin) * (use != "unknown")
         account.trained += account.gpus * (end - begin) * (use == "train")
-        spell = account.spell
-        is_same = spell is not None and (spell.use, spell.gpus) == (use, account.gpus)
-        if spell is not None and is_same and end - spell.begin <= SPELL_SECONDS_MAX:
-            spell.end = end
+        interval = account.spell
+        is_same = interval is not None and (interval.use, interval.gpus) == (use, account.gpus)
+        if interval is not None and is_same and end - interval.begin <= SPELL_SECONDS_MAX:
+            interval.end = end
             return
-        if spell is not None:
-            self.closed.append(spell)
+        if interval is not None:
+            self.closed.append(interval)
         account.spell = Spell(job=account.job, begin=begin, end=end, gpus=account.gpus, use=use)
 
 

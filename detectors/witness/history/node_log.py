@@ -107,10 +107,10 @@ class NodeLog:
     def _add_counts(self, signal: Signal, wall: float) -> None:
         data = signal.data
         counts = {key: data[key] for key in _COUNTS if isinstance(data.get(key), int)}
-        place: dict[str, str] = {
+        location: dict[str, str] = {
             key: str(data[key])[:20] for key in ("scope", "where") if key in data
         }
-        part = (signal.node, signal.kind, signal.gpu, *place.values())
+        part = (signal.node, signal.kind, signal.gpu, *location.values())
         noted_at, before = self._noted.get(part, (-CORRECTED_SECONDS, {}))
         if counts == before or not (before or any(counts.values())):
             return
@@ -120,7 +120,7 @@ class NodeLog:
         }
         if only_corrected and wall - noted_at < CORRECTED_SECONDS:
             return
-        if self._append(signal, wall, signal.kind, {**place, **counts}):
+        if self._append(signal, wall, signal.kind, {**location, **counts}):
             self._noted[part] = wall, counts
 
     def _append(self, signal: Signal, wall: float, kind: str, values: dict[str, int | str]) -> bool:

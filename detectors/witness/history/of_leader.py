@@ -75,7 +75,7 @@ class LeaderHistory:
     def own_goodputs(self) -> dict[str, Goodput]:
         """Return the answer to other witnesses."""
         states = self._own.job_states({})
-        return {job: Goodput(one.began, one.goodput) for job, one in states.items()}
+        return {job: Goodput(state.began, state.goodput) for job, state in states.items()}
 
     async def job_statuses(self, council: CouncilView) -> dict[str, JobStatus]:
         """Return each listed job as `status` and the console show it."""
@@ -93,14 +93,14 @@ class LeaderHistory:
         if is_idle and clock.monotonic() - self._asked_t >= FRESH_SECONDS:
             self._asked_t = clock.monotonic()
             self._asking = asyncio.create_task(self._ask_goodputs(leader))
-        patience = self._asked_t + WAIT_SECONDS - clock.monotonic()
-        if self._asking is not None and not self._asking.done() and patience > 0:
-            await asyncio.wait([self._asking], timeout=patience)
+        wait_seconds = self._asked_t + WAIT_SECONDS - clock.monotonic()
+        if self._asking is not None and not self._asking.done() and wait_seconds > 0:
+            await asyncio.wait([self._asking], timeout=wait_seconds)
         if clock.monotonic() - self._answered_t <= STALE_SECONDS:
             for job in states.keys() & self._goodputs.keys():
-                theirs = self._goodputs[job]
+                leader_goodput = self._goodputs[job]
                 states[job] = msgspec.structs.replace(
-                    states[job], began=theirs.began, goodput=theirs.goodput
+                    states[job], began=leader_goodput.began, goodput=leader_goodput.goodput
                 )
         return states
 

@@ -58,7 +58,7 @@ class HistoryRecorder:
     def recall(self) -> None:
         """Continue the accounts of the process before this one. Raises LaterFormatError."""
         if self.files is not None:
-            self.time.accounts = {one.job: one for one in self.files.read_accounts()}
+            self.time.accounts = {account.job: account for account in self.files.read_accounts()}
 
     def set_fleet(self, fleet: Fleet) -> None:
         """Keep the logs of other nodes from now on."""
@@ -92,7 +92,11 @@ class HistoryRecorder:
         written = self.files.spells(since) if self.files else ()
 
         def merge() -> list[Spell]:
-            once = {(one.begin, one.job): one for one in (*written, *unwritten) if one.end > since}
+            once = {
+                (interval.begin, interval.job): interval
+                for interval in (*written, *unwritten)
+                if interval.end > since
+            }
             return [once[key] for key in sorted(once)]
 
         return await asyncio.to_thread(merge)
@@ -132,14 +136,14 @@ class HistoryRecorder:
             return
         del self.time.closed[:-WAITING_MAX], self._log.new[:-WAITING_MAX]
         del self.coverage.closed[:-WAITING_MAX]
-        spells, entries = list(self.time.closed), list(self._log.new)
+        intervals, entries = list(self.time.closed), list(self._log.new)
         spans = list(self.coverage.closed)
         accounts = msgspec.json.encode(list(self.time.accounts.values()))
         oldest = self._clock.wall() - self._days * 86_400
         try:
-            await asyncio.to_thread(self.files.write, spells, entries, accounts, spans)
+            await asyncio.to_thread(self.files.write, intervals, entries, accounts, spans)
             del self.coverage.closed[: len(spans)]
-            del self.time.closed[: len(spells)], self._log.new[: len(entries)]
+            del self.time.closed[: len(intervals)], self._log.new[: len(entries)]
             await asyncio.to_thread(self.files.delete_before, oldest)
         except OSError as error:
             self.error = f"{self.files.folder}: {error.strerror}"

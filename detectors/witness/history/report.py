@@ -179,7 +179,7 @@ class Period(msgspec.Struct, frozen=True, kw_only=True):
 
     def opened_in(self) -> list[IncidentRecord]:
         """Return the incidents that were opened in the period, oldest first."""
-        found = [one for one in self.records if self.since <= _opened(one) <= self.until]
+        found = [record for record in self.records if self.since <= _opened(record) <= self.until]
         return sorted(found, key=_opened)
 
 
@@ -187,32 +187,36 @@ def site_report(
     period: Period, spells: Sequence[Spell], team_of: Callable[[str], str | None]
 ) -> Report:
     """Return the report of a period. `spells`: by their beginning."""
-    spells = [one for one in spells if one.end > period.since and one.begin < period.until]
+    spells = [
+        interval
+        for interval in spells
+        if interval.end > period.since and interval.begin < period.until
+    ]
     first = max(period.since, spells[0].begin) if spells else None
     total = Share(name=period.site)
     jobs: dict[str, Share] = {}
     teams: dict[str, Share] = {}
     causes: dict[str, Cause] = {}
     chart = _Chart(period.until if first is None else first, period.until)
-    for spell, fault in _with_faults(spells, period.records):
-        if spell.job not in jobs:
-            jobs[spell.job] = Share(name=spell.job, team=team_of(spell.job))
-        shares = [total, jobs[spell.job]]
-        if (team := jobs[spell.job].team) is not None:
+    for interval, fault in _with_faults(spells, period.records):
+        if interval.job not in jobs:
+            jobs[interval.job] = Share(name=interval.job, team=team_of(interval.job))
+        shares = [total, jobs[interval.job]]
+        if (team := jobs[interval.job].team) is not None:
             shares.append(teams.setdefault(team, Share(name=team)))
-        begin, end = max(spell.begin, period.since), min(spell.end, period.until)
+        begin, end = max(interval.begin, period.since), min(interval.end, period.until)
         hours = (end - begin) / 3600
         for share in shares:
-            _add(share, spell, hours, is_interruption=bool(fault) and spell.use != "redo")
-        chart.add(spell, begin, end)
-        if spell.use in OTHER_CAUSES:
-            name = fault or OTHER_CAUSES[spell.use]
+            _add(share, interval, hours, is_interruption=bool(fault) and interval.use != "redo")
+        chart.add(interval, begin, end)
+        if interval.use in OTHER_CAUSES:
+            name = fault or OTHER_CAUSES[interval.use]
             cause = causes.setdefault(name, Cause(cause=name, is_fault=bool(fault)))
-            cause.gpu_hours += spell.gpus * hours
-            cause.times += spell.use != "redo"
+            cause.gpu_hours += interval.gpus * hours
+            cause.times += interval.use != "redo"
     opened = period.opened_in()
-    confirmed = [one for one in opened if "confirmed" in one.times]
-    real = [one for one in confirmed if not one.false_alarm]
+    confirmed = [record for record in opened if "confirmed" in record.times]
+    real = [record for record in confirmed if not record.false_alarm]
     outages = _outages(period)
     return Report(
         site=period.site,
@@ -221,19 +225,19 @@ def site_report(
         nodes=period.nodes,
         recorded_since=first,
         total=total,
-        teams=sorted(teams.values(), key=lambda one: -one.gpu_hours),
-        jobs=sorted(jobs.values(), key=lambda one: -one.gpu_hours),
-        causes=sorted(causes.values(), key=lambda one: -one.gpu_hours),
+        teams=sorted(teams.values(), key=lambda row: -row.gpu_hours),
+        jobs=sorted(jobs.values(), key=lambda row: -row.gpu_hours),
+        causes=sorted(causes.values(), key=lambda row: -row.gpu_hours),
         column_seconds=chart.seconds,
         columns=chart.columns,
         incidents=len(confirmed),
-        refuted=sum(one.state == "refuted" for one in opened),
-        detection=_durations(one.detection for one in real),
-        recovery=_durations(one.recovery for one in real),
+        refuted=sum(record.state == "refuted" for record in opened),
+        detection=_durations(record.detection for record in real),
+        recovery=_durations(record.recovery for record in real),
         offenders=_offenders(real),
         waiting=_waiting(period, outages),
         outages=_within(period, outages),
-        false_alarms=[_line(one) for one in confirmed if one.false_alarm],
+        false_alarms=[_line(record) for record in confirmed if record.false_alarm],
     )
 
 
@@ -241,16 +245,16 @@ def node_report(period: Period, node: str, entries: Iterable[NodeEntry]) -> Node
     """Return the evidence on a node. `entries`: all of it, oldest first."""
     known = [entry for entry in entries if entry.wall <= period.until]
     gpus = {_which_gpu(entry): entry for entry in known if entry.kind == "gpu"}
-    about = [one for one in period.opened_in() if "confirmed" in one.times]
+    about = [record for record in period.opened_in() if "confirmed" in record.times]
     return NodeReport(
         site=period.site,
         node=node,
         since=period.since,
         until=period.until,
         gpus=list(gpus.values()),
-        entries=[one for one in known if one.kind != "gpu" and one.wall >= period.since],
-        incidents=[_line(one) for one in about if node in _nodes_of(one)],
-        outages=[one for one in _within(period, _outages(period)) if one.node == node],
+        entries=[entry for entry in known if entry.kind != "gpu" and entry.wall >= period.since],
+        incidents=[_line(record) for record in about if node in _nodes_of(record)],
+        outages=[outage for outage in _within(period, _outages(period)) if outage.node == node],
     )
 
 
@@ -260,16 +264,16 @@ def _which_gpu(entry: NodeEntry) -> object:
     return values.get("uuid") or (values.get("serial"), values.get("pci"), values.get("gpu"))
 
 
-def _add(share: Share, spell: Spell, hours: float, *, is_interruption: bool) -> None:
-    if spell.use == "unknown":
-        share.unknown_gpu_hours += spell.gpus * hours
+def _add(share: Share, interval: Spell, hours: float, *, is_interruption: bool) -> None:
+    if interval.use == "unknown":
+        share.unknown_gpu_hours += interval.gpus * hours
         return
     share.job_hours += hours
-    share.gpu_hours += spell.gpus * hours
-    if spell.use == "train":
-        share.trained_gpu_hours += spell.gpus * hours
+    share.gpu_hours += interval.gpus * hours
+    if interval.use == "train":
+        share.trained_gpu_hours += interval.gpus * hours
     else:
-        share.lost_gpu_hours += spell.gpus * hours
+        share.lost_gpu_hours += interval.gpus * hours
     share.interruptions += is_interruption
     share.goodput = share.trained_gpu_hours / share.gpu_hours if share.gpu_hours else None
     share.mtbf_hours = share.job_hours / share.interruptions if share.interruptions else None
@@ -277,7 +281,9 @@ def _add(share: Share, spell: Spell, hours: float, *, is_interruption: bool) -> 
 
 class _Chart:
     def __init__(self, since: float, until: float) -> None:
-        fitting = (one for one in COLUMN_SECONDS if (until - since) / one <= COLUMNS_MAX)
+        fitting = (
+            seconds for seconds in COLUMN_SECONDS if (until - since) / seconds <= COLUMNS_MAX
+        )
         self.seconds = float(next(fitting, (until - since) / COLUMNS_MAX))
         self._first = since // self.seconds * self.seconds
         count = math.ceil((until - self._first) / self.seconds) if until > since else 0
@@ -294,7 +300,7 @@ class _Chart:
 
 
 def _with_faults(
-    spells: Sequence[Spell], records: Iterable[IncidentRecord]
+    intervals: Sequence[Spell], records: Iterable[IncidentRecord]
 ) -> Iterable[tuple[Spell, str | None]]:
     """Yield each spell with the fault that stopped its job.
 
@@ -314,23 +320,23 @@ def _with_faults(
     for times in (*ordered.values(), *opened.values()):
         times.sort()
     last: dict[str, str | None] = {}
-    for spell in spells:
-        if spell.use in ("restart", "pause", "start"):
-            found = _first_in(ordered[spell.job], spell) if spell.use != "pause" else None
-            last[spell.job] = found or _first_in(opened[spell.job], spell)
-        yield spell, last.get(spell.job) if spell.use in OTHER_CAUSES else None
+    for interval in intervals:
+        if interval.use in ("restart", "pause", "start"):
+            found = _first_in(ordered[interval.job], interval) if interval.use != "pause" else None
+            last[interval.job] = found or _first_in(opened[interval.job], interval)
+        yield interval, last.get(interval.job) if interval.use in OTHER_CAUSES else None
 
 
-def _first_in(times: list[tuple[float, str]], spell: Spell) -> str | None:
+def _first_in(times: list[tuple[float, str]], interval: Spell) -> str | None:
     """Return the first fault during a spell, or else the last just before it."""
-    at = bisect_left(times, (spell.begin,))
-    if at < len(times) and times[at][0] <= spell.end:
+    at = bisect_left(times, (interval.begin,))
+    if at < len(times) and times[at][0] <= interval.end:
         return times[at][1]
-    return times[at - 1][1] if at and times[at - 1][0] >= spell.begin - EARLY_SECONDS else None
+    return times[at - 1][1] if at and times[at - 1][0] >= interval.begin - EARLY_SECONDS else None
 
 
 def _durations(parts: Iterable[Mapping[str, float] | None]) -> Durations | None:
-    totals = [one["total"] for one in parts if one]
+    totals = [part["total"] for part in parts if part]
     if not totals:
         return None
     return Durations(
@@ -344,7 +350,9 @@ def _offenders(records: Iterable[IncidentRecord]) -> list[Offender]:
         if record.subject.node and _is_of_machine(record) and not record.details.merged_into:
             by_node[record.subject.node].append(record)
     return [
-        Offender(node=node, faults=dict(Counter(one.fault for one in own)), last=_opened(own[-1]))
+        Offender(
+            node=node, faults=dict(Counter(record.fault for record in own)), last=_opened(own[-1])
+        )
         for node, own in sorted(by_node.items(), key=lambda item: (-len(item[1]), item[0]))
         if len(own) > 1
     ]
@@ -353,7 +361,7 @@ def _offenders(records: Iterable[IncidentRecord]) -> list[Offender]:
 def _outages(period: Period) -> list[Outage]:
     """Return the times from a quarantine or drain to the node's next release, oldest first."""
     found: dict[tuple[str, float | None], Outage] = {}
-    records = {one.incident: one for one in period.records}
+    records = {record.incident: record for record in period.records}
     for begin, node, incident in period.taken_out:
         later = period.releases.get(node, ())
         at = bisect_right(later, begin)
@@ -365,19 +373,21 @@ def _outages(period: Period) -> list[Outage]:
 
 def _within(period: Period, outages: Iterable[Outage]) -> list[Outage]:
     return [
-        one for one in outages if one.begin < period.until and (one.end or math.inf) > period.since
+        outage
+        for outage in outages
+        if outage.begin < period.until and (outage.end or math.inf) > period.since
     ]
 
 
 def _waiting(period: Period, outages: Iterable[Outage]) -> list[Outage]:
     """Return the nodes that are quarantined or drained, or have an open fault that pages."""
-    waiting = {one.node: one for one in outages if one.end is None}
+    waiting = {outage.node: outage for outage in outages if outage.end is None}
     for record in sorted(period.records, key=_opened):
         is_due = record.state in CONFIRMED and record.response in NOTIFY and _is_of_machine(record)
         for node in _nodes_of(record):
             if is_due or period.quarantined.get(node) == record.incident:
                 waiting.setdefault(node, _outage(record, node, _opened(record), None))
-    return sorted(waiting.values(), key=lambda one: (one.begin, one.node))
+    return sorted(waiting.values(), key=lambda outage: (outage.begin, outage.node))
 
 
 def _outage(record: IncidentRecord, node: str, begin: float, end: float | None) -> Outage:

@@ -71,7 +71,7 @@ class _Line(msgspec.Struct, frozen=True, omit_defaults=True):
         if self.signal is None or self.summary is None:
             return [] if self.signal is None else [self.signal]
         shift = self.signal.t - self.summary.t
-        return [_shifted(one, shift) for one in expand(self.summary)]
+        return [_shifted(signal, shift) for signal in expand(self.summary)]
 
 
 @dataclass(slots=True)
@@ -196,8 +196,8 @@ class AcknowledgedStore:
         if line is None or line.job is None or _job_state(line.job) != _job_state(signal):
             before = line.job.data.get("epoch") if line is not None and line.job else None
             is_new_epoch = before != signal.data.get("epoch")
-            for key, one in list(self._of_job.get(signal.job, {}).items()):
-                if is_new_epoch or one.data.get("attempt") != signal.value:
+            for key, kept in list(self._of_job.get(signal.job, {}).items()):
+                if is_new_epoch or kept.data.get("attempt") != signal.value:
                     self._delete(key)
             # An Xid from before this start would be taken for a fault of it. Its vote stays.
             nodes = {
@@ -234,12 +234,12 @@ class AcknowledgedStore:
         now = self._clock.monotonic()
         wall = self._clock.wall()
         votes = []
-        for key, one in list(self._recalled.items()):
-            if now >= one.vote.t + RENEW_PART * one.vote.expires_seconds:
-                one.vote = replace(one.vote, t=now)
-                votes.append(one.vote)
+        for key, recalled in list(self._recalled.items()):
+            if now >= recalled.vote.t + RENEW_PART * recalled.vote.expires_seconds:
+                recalled.vote = replace(recalled.vote, t=now)
+                votes.append(recalled.vote)
                 self._expires.pop(key, None)
-                if now >= one.until:
+                if now >= recalled.until:
                     del self._recalled[key]
         for key in [key for key, expires in self._expires.items() if expires <= now]:
             self._delete(key)
@@ -365,4 +365,4 @@ def _job_state(signal: Signal) -> tuple[object, ...]:
 
 
 def _is_reported_once(vote: Vote) -> bool:
-    return vote.details.sure is True and any(one.kind in REPORTED_ONCE for one in vote.evidence)
+    return vote.details.sure is True and any(piece.kind in REPORTED_ONCE for piece in vote.evidence)

@@ -117,7 +117,7 @@ def closed_files(folder: Path) -> list[JournalFile]:
 
 def closed_name(path: Path) -> Path:
     """Return the name that `SIGNALS` gets: later than all others, also if the clock went back."""
-    newest = max((round(one.ended * 1000) for one in closed_files(path.parent)), default=1)
+    newest = max((round(file.ended * 1000) for file in closed_files(path.parent)), default=1)
     return path.with_name(f"signals.{max(newest + 1, path.stat().st_mtime_ns // 10**6)}.jsonl.gz")
 
 
@@ -154,7 +154,7 @@ def merge(
 
 
 def _chosen(folder: Path, since: float | None, until: float) -> list[JournalFile]:
-    files = [one for one in closed_files(folder) if since is not None or not one.is_excerpt]
+    files = [file for file in closed_files(folder) if since is not None or not file.is_excerpt]
     if (folder / SIGNALS).exists():
         files.append(JournalFile(folder / SIGNALS, math.inf, 0))
     chosen: list[JournalFile] = []

@@ -55,11 +55,11 @@ class _Incident:
     @staticmethod
     def of(record: IncidentRecord) -> "_Incident":
         opened = datetime.fromisoformat(record.opened).timestamp()
-        doubt = max(0.0, record.times["confirmed"] - min(record.times.values()))
+        margin_seconds = max(0.0, record.times["confirmed"] - min(record.times.values()))
         named = [record.subject.node, *(piece.subject.node for piece in record.evidence)]
         nodes = frozenset(filter(None, [*named, *(record.details.members or ())]))
         return _Incident(
-            record.incident, nodes, opened - BEFORE_SECONDS, opened + doubt + AFTER_SECONDS
+            record.incident, nodes, opened - BEFORE_SECONDS, opened + margin_seconds + AFTER_SECONDS
         )
 
 
@@ -93,9 +93,9 @@ class JournalRetention:
     async def check(self, wall: float) -> None:
         """Delete what is too old or too much at `wall`, seconds since 1970."""
         files = await asyncio.to_thread(closed_files, self._folder)
-        excerpts = [one for one in files if one.is_excerpt]
-        size = sum(one.size_bytes for one in files)
-        for file in (one for one in files if not one.is_excerpt):
+        excerpts = [file for file in files if file.is_excerpt]
+        size = sum(file.size_bytes for file in files)
+        for file in (file for file in files if not file.is_excerpt):
             is_old = wall - file.ended > self._seconds
             if not is_old and size <= self._bytes_max:
                 break
@@ -118,9 +118,9 @@ class JournalRetention:
         _, header = await asyncio.to_thread(file.header)
         began = header.began or file.ended - max(FILE_SECONDS, self._seconds)
         incidents = [
-            one
-            for one in await self._incidents_since(began - AFTER_SECONDS)
-            if one.since <= file.ended and began <= one.until
+            incident
+            for incident in await self._incidents_since(began - AFTER_SECONDS)
+            if incident.since <= file.ended and began <= incident.until
         ]
         if incidents:
             await asyncio.to_thread(_write_excerpt, file, incidents)
@@ -132,14 +132,14 @@ class JournalRetention:
             stored = await self._ledger.incidents(limit)
             records = list(read_records(stored).values())
             # An acknowledgement moves an old incident to the front, so a few old ones prove little.
-            times = (datetime.fromisoformat(one.wall).timestamp() for one in records)
+            times = (datetime.fromisoformat(record.wall).timestamp() for record in records)
             if len(stored) < limit or 2 * sum(t < wall for t in times) > limit:
-                return [_Incident.of(one) for one in records if "confirmed" in one.times]
+                return [_Incident.of(record) for record in records if "confirmed" in record.times]
             limit *= 4
 
     async def _check_excerpts(self, excerpts: list[JournalFile]) -> None:
         """Delete the oldest beyond half of the size, and the next one if its incidents are gone."""
-        size = sum(one.size_bytes for one in excerpts)
+        size = sum(excerpt.size_bytes for excerpt in excerpts)
         while size > self._bytes_max / 2:
             oldest = excerpts.pop(0)
             size -= oldest.size_bytes
@@ -149,7 +149,7 @@ class JournalRetention:
             )
         if not excerpts:
             return
-        file = next((one for one in excerpts if one.ended > self._checked), excerpts[0])
+        file = next((excerpt for excerpt in excerpts if excerpt.ended > self._checked), excerpts[0])
         self._checked = file.ended
         try:
             _, header = await asyncio.to_thread(file.header)
@@ -164,8 +164,10 @@ class JournalRetention:
 
 def _write_excerpt(file: JournalFile, incidents: list[_Incident]) -> None:
     fleet, header = file.header()
-    header = msgspec.structs.replace(header, incidents=tuple(one.name for one in incidents))
-    nodes = frozenset[str]().union(*(one.nodes for one in incidents))
+    header = msgspec.structs.replace(
+        header, incidents=tuple(incident.name for incident in incidents)
+    )
+    nodes = frozenset[str]().union(*(incident.nodes for incident in incidents))
     path = file.path.with_name(f"excerpt.{round(file.ended * 1000)}.jsonl.gz")
     # Only for the owner: signals have texts of users' programs.
     with replacing(path, private=True) as raw, gzip.open(raw, "wb", 6) as excerpt:
@@ -178,7 +180,9 @@ def _lines_about(nodes: frozenset[str], file: JournalFile) -> Iterator[bytes]:
     for head, line in read_lines(file.lines()):
         if head.kind == "beats":
             if not nodes.isdisjoint(head.nodes):
-                own = [one for one in zip(head.nodes, head.seqs, strict=False) if one[0] in nodes]
+                own = [
+                    pair for pair in zip(head.nodes, head.seqs, strict=False) if pair[0] in nodes
+                ]
                 yield beats_line(head.t, [node for node, _ in own], [seq for _, seq in own])
         elif head.kind in ("step", STEPS):
             is_bad = b'"NaN"' in line or b'Infinity"' in line

@@ -53,7 +53,7 @@ class KeptCommands:
             log.warning("kept_commands_unreadable", error=str(error))
             return
         self._commands = copy.commands
-        known = {(one.kind, one.key): one for one in await self._ledger.controls()}
+        known = {(control.kind, control.key): control for control in await self._ledger.controls()}
         receipt = known.get((RECEIPT, self._witness))
         if not copy.commands or (receipt is not None and receipt.origin.reason == copy.receipt):
             return
@@ -66,7 +66,11 @@ class KeptCommands:
 
     async def save(self, controls: list[Control]) -> None:
         """Copy the commands among the ledger's entries if they changed. Raises LedgerError."""
-        commands = [(one.kind, one.key, one.origin) for one in controls if one.kind in KINDS]
+        commands = [
+            (control.kind, control.key, control.origin)
+            for control in controls
+            if control.kind in KINDS
+        ]
         if commands == self._commands:
             return
         copy = _Copy(secrets.token_hex(8), commands)

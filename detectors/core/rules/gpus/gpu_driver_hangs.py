@@ -149,8 +149,8 @@ class GpuDriverRule(Rule):
         if gpu.node in self.hung_tasks:
             when, words = self.hung_tasks[gpu.node]
             pieces.append(confirmation(when, "kernel", Subject(node=gpu.node), words))
-        if odd := self._odd_one(gpu, now):
-            pieces.append(confirmation(now, "gpu_state", subject, odd))
+        if outlier := self._odd_one(gpu, now):
+            pieces.append(confirmation(now, "gpu_state", subject, outlier))
         busy = bool(self.cluster.jobs_on(gpu.node))
         known = self.suspicions.find("gpu.driver_hang", gpu.key())
         second = bool(more) or (known is not None and len(known.layers()) > 1)

@@ -139,12 +139,12 @@ class _Card:
 
     def grown(self, name: str) -> float:
         """Return the growth of all counters of one kind in the window."""
-        return sum(one.grown for key, one in self.counters.items() if key.startswith(name))
+        return sum(counter.grown for key, counter in self.counters.items() if key.startswith(name))
 
     def rate(self, name: str) -> float:
         """Return the largest growth a second of the counters of one kind."""
         return max(
-            (one.rate() for key, one in self.counters.items() if key.startswith(name)),
+            (counter.rate() for key, counter in self.counters.items() if key.startswith(name)),
             default=0.0,
         )
 
@@ -399,7 +399,7 @@ class GpuHealthRule(Rule):
         card.overheated = card.overheated + 1 if is_overheated else 0
         if is_overheated or (card.works() and not self._is_usual(card)):
             self._compare(gpu.node, now)
-        reasons = [str(one).lower() for one in payload.throttle or ()]
+        reasons = [str(reason).lower() for reason in payload.throttle or ()]
         clock, most = card.clock, payload.sm_mhz_max
         slowed = clock is None or most is None or clock < 0.9 * most
         hot = slowed and any(word in reason for reason in reasons for word in _HEAT)
@@ -418,9 +418,9 @@ class GpuHealthRule(Rule):
     def _report_heat(self, card: _Card, signal: Signal, reasons: list[str], now: float) -> None:
         text = f"throttled ({', '.join(reasons)})"
         text += f" at {card.temp} C" if card.temp is not None else ""
-        heat = [one for one in reasons if any(word in one for word in _HEAT)]
-        card.braked = all("power_brake" in one for one in heat)
-        hard = any("hw_thermal" in one or "violation" in one for one in reasons)
+        heat = [reason for reason in reasons if any(word in reason for word in _HEAT)]
+        card.braked = all("power_brake" in reason for reason in heat)
+        hard = any("hw_thermal" in reason or "violation" in reason for reason in reasons)
         response = self._slowdown_response("gpu.thermal", card, is_severe=hard)
         piece = confirmation(now, signal.kind, card.gpu.subject(), text)
         code = "power_brake" if card.braked else "throttled"
@@ -631,18 +631,18 @@ class GpuHealthRule(Rule):
     def _compare_links(self, card: _Card, peers: list[_Card], now: float) -> None:
         """Compare errors of the GPU's NVLinks and of its PCIe link."""
         gpu = card.gpu
-        recoveries, replays = card.grown("nvlink recovery"), card.grown("nvlink replay")
+        recoveries, nvlink_replays = card.grown("nvlink recovery"), card.grown("nvlink replay")
         crc, lasts = self._flood_of(card, "nvlink crc", now)
-        weak = replays >= NVLINK_REPLAYS or (lasts and crc >= NVLINK_CRC_PER_SECOND)
+        weak = nvlink_replays >= NVLINK_REPLAYS or (lasts and crc >= NVLINK_CRC_PER_SECOND)
         weakest = weak and all(
-            replays >= peer.grown("nvlink replay") and crc >= peer.rate("nvlink crc")
+            nvlink_replays >= peer.grown("nvlink replay") and crc >= peer.rate("nvlink crc")
             for peer in peers
         )
         trains = recoveries >= NVLINK_RECOVERIES and all(
             recoveries >= peer.grown("nvlink recovery") for peer in peers
         )
         if trains or weakest:
-            text = f"NVLink errors: {recoveries:.0f} recoveries, {replays:.0f} replays"
+            text = f"NVLink errors: {recoveries:.0f} recoveries, {nvlink_replays:.0f} replays"
             text += f", {crc:.0f} CRC errors a second" if crc else ""
             response = "page" if trains else self.thresholds.weak_sign_response
             piece = confirmation(now, "nvlink", gpu.subject(), text)
@@ -659,7 +659,7 @@ class GpuHealthRule(Rule):
 
     def _flood_of(self, card: _Card, name: str, now: float) -> tuple[float, bool]:
         """Return errors of one kind a second, and whether they were counted for long enough."""
-        since = [one.since for key, one in card.counters.items() if key.startswith(name)]
+        since = [counter.since for key, counter in card.counters.items() if key.startswith(name)]
         return card.rate(name), bool(since) and now - min(
             since
         ) >= self.thresholds.gpu_flood_seconds

@@ -31,7 +31,7 @@ class JobErrors:
     ) -> bool:
         """Suspect the job for an error. Return False if the GPU gets a suspicion of its own."""
         before = self._named.pop(job, {})
-        named = self._named[job] = {one: until for one, until in before.items() if until > now}
+        named = self._named[job] = {key: until for key, until in before.items() if until > now}
         if len(self._named) > JOBS_MAX:
             del self._named[next(iter(self._named))]
         if gpu in named or len(named) < NAMED_GPUS_MAX:

@@ -122,11 +122,11 @@ class ProgramErrors:
         Such a GPU counts as one layer of evidence until it has ended several jobs: one job may
         repeat its own error on any node.
         """
-        spells = sum(record.spells for record in self._records.values())
+        bursts = sum(record.spells for record in self._records.values())
         spread = Counter(name for record in self._records.values() for name in record.programs)
         found = []
         for record in self._records.values():
-            others = spells - record.spells
+            others = bursts - record.spells
             if record.spells < REPEATS or others * 2 > record.spells:
                 continue  # the neighbours fail as well: not this GPU
             response = _response(record, spread)

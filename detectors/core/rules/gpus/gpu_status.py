@@ -57,8 +57,8 @@ class GpuStatusRule(Rule):
         readings = self.thresholds.gpu_readings
         if payload.error:
             text = f"NVML answers for the GPU with an error: {_words([payload.error])}"
-            one = self._note("gpu.other", gpu, text, now)
-            if payload.error == RESET_REQUIRED or one.readings >= readings:
+            condition = self._note("gpu.other", gpu, text, now)
+            if payload.error == RESET_REQUIRED or condition.readings >= readings:
                 self._report("gpu.other", gpu, now)
         elif signal.source == "nvml":
             self._end("gpu.other", gpu, now)
@@ -73,16 +73,18 @@ class GpuStatusRule(Rule):
         if not payload.fabric:
             self._end("gpu.nvlink", gpu, now)
             return
-        one = self._note("gpu.nvlink", gpu, f"its NVLink fabric: {_words(payload.fabric)}", now)
-        one.stops_work = not _SLOWER.issuperset(payload.fabric)
-        if one.readings >= readings:
+        condition = self._note(
+            "gpu.nvlink", gpu, f"its NVLink fabric: {_words(payload.fabric)}", now
+        )
+        condition.stops_work = not _SLOWER.issuperset(payload.fabric)
+        if condition.readings >= readings:
             self._report("gpu.nvlink", gpu, now)
 
     def job_stalled(self, job: str, now: float, text: str) -> None:
         """Handle a stalled job: a GPU of it that cannot work is the reason."""
         self._stalls[job] = confirmation(now, "step", Subject(job=job), text)
-        for (fault, gpu), one in self._conditions.items():
-            if one.is_reported:
+        for (fault, gpu), condition in self._conditions.items():
+            if condition.is_reported:
                 self._report(fault, gpu, now)
 
     def job_advanced(self, state: JobState, now: float) -> None:
@@ -93,18 +95,18 @@ class GpuStatusRule(Rule):
         self._stalls.pop(state.name, None)
 
     def _note(self, fault: str, gpu: Gpu, text: str, now: float) -> _Condition:
-        one = self._conditions.setdefault((fault, gpu), _Condition(now))
-        one.readings += 1
-        one.text = text
-        return one
+        condition = self._conditions.setdefault((fault, gpu), _Condition(now))
+        condition.readings += 1
+        condition.text = text
+        return condition
 
     def _report(self, fault: str, gpu: Gpu, now: float) -> None:
-        one = self._conditions[fault, gpu]
+        condition = self._conditions[fault, gpu]
         subject = (
             Subject(node=gpu.node) if fault == "node.fabric" else self.cluster.gpu_subject(gpu)
         )
-        if one.stops_work and one.stall is None:
-            one.stall = self._stalls.get(subject.job or "")
+        if condition.stops_work and condition.stall is None:
+            condition.stall = self._stalls.get(subject.job or "")
         known = self.suspicions.find(fault, _key(fault, gpu))
         if (
             known is not None
@@ -113,25 +115,25 @@ class GpuStatusRule(Rule):
             and known.reason_code != _CODES[fault]
         ):
             return  # an Xid has said more
-        one.is_reported = True
-        piece = confirmation(now, "gpu_state", gpu.subject(), one.text)
+        condition.is_reported = True
+        piece = confirmation(now, "gpu_state", gpu.subject(), condition.text)
         self.suspicions.suspect(
             fault,
             subject,
             key_subject=_key(fault, gpu),
             now=now,
-            evidence=(piece,) if one.stall is None else (piece, one.stall),
-            reason=one.text,
+            evidence=(piece,) if condition.stall is None else (piece, condition.stall),
+            reason=condition.text,
             reason_code=_CODES[fault],
-            response="page" if one.stall is None else "restart",
+            response="page" if condition.stall is None else "restart",
             repair="reset_gpu" if fault == "gpu.other" else None,
             decisive=False,
             lasts=LASTS_SECONDS,
         )
 
     def _end(self, fault: str, gpu: Gpu, now: float) -> None:
-        one = self._conditions.pop((fault, gpu), None)
-        if one is None or not one.is_reported:
+        condition = self._conditions.pop((fault, gpu), None)
+        if condition is None or not condition.is_reported:
             return
         key = _key(fault, gpu)
         known = self.suspicions.find(fault, key)

@@ -168,8 +168,8 @@ class CodeCase:
         codes = {line.reading.code.code for line in asking}
         if 94 in codes and not codes & {95, 140} and "gpu.fallen_off_bus" not in faults:
             # The damage stayed in one process, whatever 48 says beside it.
-            worn = "gpu.row_remap_failed"
-            return worn if worn in faults else "gpu.ecc_contained"
+            worn_memory_fault = "gpu.row_remap_failed"
+            return worn_memory_fault if worn_memory_fault in faults else "gpu.ecc_contained"
         found = next((fault for fault in PRECEDENCE if fault in faults), min(faults))
         if found in _EQUALS:
             found = next(line for line in asking if line.reading.fault in _EQUALS).reading.fault

@@ -391,7 +391,7 @@ class GpuXidRule(Rule):
         if line is None and rows == len(case.rows) and case.renew_at > now:
             return  # a flood of one line
         if len(case.evidence) < EVIDENCE_MAX and all(
-            piece.text != one.text for one in case.evidence
+            piece.text != known.text for known in case.evidence
         ):
             case.evidence.append(piece)
         self._add_earlier_exits(case, now)
@@ -404,7 +404,7 @@ class GpuXidRule(Rule):
         times = self._links.setdefault((id(gpu), link), [])
         if not times or now - times[-1] > BURST_SECONDS:
             times.append(now)
-        times[:] = [one for one in times[-LINK_ERRORS:] if now - one <= LINK_WINDOW_SECONDS]
+        times[:] = [t for t in times[-LINK_ERRORS:] if now - t <= LINK_WINDOW_SECONDS]
         return len(times) >= LINK_ERRORS
 
     def _device(self, signal: Signal, payload: GpuPayload) -> Gpu | None:
@@ -481,7 +481,7 @@ class GpuXidRule(Rule):
             if (
                 other is not case
                 and early
-                and all(one.reading.role == "secondary" for one in lines)
+                and all(line.reading.role == "secondary" for line in lines)
             ):
                 case.absorb(other)
                 cases.remove(other)
@@ -587,7 +587,7 @@ class GpuXidRule(Rule):
             for case in self.cases.get(node, ()):
                 if case.cause() is None or case.old or case.recovered:
                     continue
-                if any(one.kind == "step" for one in case.evidence):
+                if any(piece.kind == "step" for piece in case.evidence):
                     continue
                 case.evidence.append(confirmation(now, "step", Subject(job=job), text))
                 self._report(case, now)
@@ -603,7 +603,7 @@ class GpuXidRule(Rule):
                 same = cause.gpu.index in (None, self.cluster.slot_of(state, rank)[1])
                 if same and now - when <= EXIT_SECONDS and code not in (0, -15, 143):
                     text = f"rank {rank} of {state.name} ended with {code}"
-                    if all(one.text != text for one in case.evidence):
+                    if all(piece.text != text for piece in case.evidence):
                         case.evidence.append(_exit_evidence(state.name, rank, text, now))
 
     # --- suspicions ---
@@ -614,7 +614,7 @@ class GpuXidRule(Rule):
         if cause is None:
             self._report_notes(case, now)
             return
-        layered = len({one.layer for one in case.evidence if one.effect == "confirm"}) > 1
+        layered = len({piece.layer for piece in case.evidence if piece.effect == "confirm"}) > 1
         response, decisive = case.response(), case.decisive() or layered
         if decisive and not layered and self.thresholds.needs_second_layer:
             response = case.response(decisive=True)
@@ -689,11 +689,11 @@ class GpuXidRule(Rule):
         subject, occupant = gpu.subject(), self.cluster.rank_on(gpu.node, gpu.index, gpu.uuid)
         if several:
             subject = gpu.subject()  # the first one; its rank alone is not what matters
-            names = ", ".join(str(one.pci or one.index) for one in gpus[:NAMED_GPUS])
+            names = ", ".join(str(gpu.pci or gpu.index) for gpu in gpus[:NAMED_GPUS])
             text = (
                 f"{len(gpus)} GPUs of {gpu.node} at once ({names}): {text}; check what they share"
             )
-        elif whole_node := not asking and len({id(one.gpu) for one in case.lines.values()}) > 1:
+        elif whole_node := not asking and len({id(line.gpu) for line in case.lines.values()}) > 1:
             subject = Subject(node=gpu.node)  # one program on several GPUs
         else:
             subject |= occupant
@@ -724,7 +724,7 @@ class GpuXidRule(Rule):
             reason=text,
             reason_code=NO_SERIES if may_be_old else f"code_{response}",
             details=VoteDetails(
-                codes=sorted({one.reading.code.code for one in case.lines.values()}),
+                codes=sorted({line.reading.code.code for line in case.lines.values()}),
                 root=line.reading.code.code,
                 lines=case.count(),
                 dead_ranks={job: sorted(ranks) for job, ranks in dead.items() if ranks},
@@ -733,8 +733,8 @@ class GpuXidRule(Rule):
             lasts=LASTS_SECONDS,
             culprit="node" if several else "app" if line.reading.role == "app" else None,
         )
-        for one in replaced:
-            self.suspicions.retract(one, now, f"it is {fault}")
+        for old_key in replaced:
+            self.suspicions.retract(old_key, now, f"it is {fault}")
 
     def _program_error(
         self, gpu: Gpu, reading: Reading, payload: XidPayload, piece: Evidence, now: float
@@ -755,25 +755,25 @@ class GpuXidRule(Rule):
 
     def _report_repetitions(self, errors: ProgramErrors, now: float) -> None:
         repeating = errors.repetitions(self.thresholds)
-        for other in errors.suspected - {one.gpu for one in repeating}:
+        for other in errors.suspected - {repetition.gpu for repetition in repeating}:
             reason = "program errors now come on other GPUs, or in other parts of the GPU, too"
             known = self.suspicions.find("gpu.other", other.key())
             if known is not None and known.reason_code == _REPEATED:
                 self.suspicions.retract_subject("gpu.other", other.key(), now, reason)
-        errors.suspected = {one.gpu for one in repeating}
-        for one in repeating:
+        errors.suspected = {repetition.gpu for repetition in repeating}
+        for repetition in repeating:
             self.suspicions.suspect(
                 "gpu.other",
-                self.cluster.gpu_subject(one.gpu),
-                key_subject=one.gpu.key(),
+                self.cluster.gpu_subject(repetition.gpu),
+                key_subject=repetition.gpu.key(),
                 now=now,
-                response=one.response,
+                response=repetition.response,
                 repair="investigate",
                 decisive=False,
-                evidence=one.evidence,
-                reason=one.text,
+                evidence=repetition.evidence,
+                reason=repetition.text,
                 reason_code=_REPEATED,
-                details=VoteDetails(codes=list(one.codes), root=one.codes[-1]),
+                details=VoteDetails(codes=list(repetition.codes), root=repetition.codes[-1]),
                 lasts=LASTS_SECONDS,
             )
 

@@ -344,9 +344,9 @@ class HostRule(Rule):
             record = self._corrected[node] = _Corrected(now)
         if source in record.counts or len(record.counts) < NAMES_MAX:
             record.counts[source] = record.counts.get(source, 0) + payload.count
-        place = str(payload.place or payload.controller or "")
-        if place and (place in record.places or len(record.places) < NAMES_MAX):
-            record.places[place] += payload.count
+        location = str(payload.place or payload.controller or "")
+        if location and (location in record.places or len(record.places) < NAMES_MAX):
+            record.places[location] += payload.count
         if len(record.evidence) < 4:
             record.evidence.append(piece)
         total = max(record.counts.values())
@@ -562,7 +562,7 @@ class HostRule(Rule):
             self.suspicions.find(fault, Subject(node=node))
             for fault in ("node.panic", "node.lost", "node.hung", "node.memory")
         ]
-        return any(one is not None and one.response == "restart" for one in found)
+        return any(suspicion is not None and suspicion.response == "restart" for suspicion in found)
 
     # --- time ---
 
@@ -590,8 +590,8 @@ class HostRule(Rule):
                         subject=killed.subject,
                         response="page",
                     )
-        waiting = [one.due for one in self._blocked.values()]
-        waiting += [one.due for one in self._killed.values()]
+        waiting = [blocked.due for blocked in self._blocked.values()]
+        waiting += [killed.due for killed in self._killed.values()]
         self.wake_at(min(waiting, default=float("inf")))
 
     def _suspect(
@@ -631,4 +631,4 @@ def _awaited_by_text(text: str) -> str | None:
     """Return what a blocked task waits for, if the report names a function or a module."""
     words = _WORD.findall(text.partition("blocked")[2])
     found = [one for word in words if (one := awaited_resource(word, word)) is not None]
-    return next((one for one in ("storage", "driver", "disk") if one in found), None)
+    return next((kind for kind in ("storage", "driver", "disk") if kind in found), None)

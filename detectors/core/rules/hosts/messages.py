@@ -73,11 +73,11 @@ class KernelMessageRule(Rule):
 
     def explain_exit(self, state: JobState, rank: int, text: str, now: float) -> ExitCause:
         """Take the failure of a rank as the second layer for a grave message of its node."""
-        grave = self._grave.get(state.slots[rank][0])
-        if grave is None or grave[0] < max(state.began_t, now - EXIT_SECONDS):
+        severe = self._grave.get(state.slots[rank][0])
+        if severe is None or severe[0] < max(state.began_t, now - EXIT_SECONDS):
             return False
         piece = confirmation(now, "process_exit", Subject(job=state.name, rank=rank), text)
-        self._suspect(grave[1], grave[2], piece, "restart", now)
+        self._suspect(severe[1], severe[2], piece, "restart", now)
         return True
 
     def node_booted(self, node: str, boot: str | int | None, again: bool, now: float) -> None:

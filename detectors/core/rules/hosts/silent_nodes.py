@@ -137,9 +137,9 @@ class Probing:
             self._living_rows, self._living_at = self.arrivals.heard_since(since), now
         rows = self._living_rows
         if len(rows) > CANDIDATES_MAX:
-            place = bisect_left(rows, self.cluster.row[suspect])
+            index = bisect_left(rows, self.cluster.row[suspect])
             start = spread(suspect) % (len(rows) - CANDIDATES_MAX // 2)
-            beside = rows[max(0, place - CANDIDATES_MAX // 4) : place + CANDIDATES_MAX // 4]
+            beside = rows[max(0, index - CANDIDATES_MAX // 4) : index + CANDIDATES_MAX // 4]
             rows = list(dict.fromkeys(beside + rows[start : start + CANDIDATES_MAX // 2]))
         return [self.cluster.nodes[row] for row in rows]
 
@@ -199,7 +199,7 @@ class Facts:
         # A frozen host answers `mute`, never `refused`.
         effects: dict[str, Effect] = {"reply": "veto", "none": "confirm", "refused": "confirm"}
         probes = self.case.probes
-        heard = (
+        probe_evidence = (
             case_evidence(
                 self.case,
                 probes[by][1],
@@ -209,7 +209,7 @@ class Facts:
             )
             for by, answer in self.answers.items()
         )
-        return (*heard, *self.peer_errors)
+        return (*probe_evidence, *self.peer_errors)
 
 
 def case_evidence(case: Case, t: float, kind: str, effect: Effect, text: str) -> Evidence:

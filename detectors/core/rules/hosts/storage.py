@@ -199,9 +199,9 @@ class StorageRule(Rule):
             evicted = payload.error == "evicted"
             if served or evicted or (known is not None and known.culprit == "node"):
                 culprit = "node"
-        elif (place := self._shared_place(where, clients, now)) is not None:
-            subject, culprit = names | Subject.of(*place), "switch"
-            reason = f"{where} does not answer the {len(clients)} nodes of {place[0]} {place[1]}"
+        elif (domain := self._shared_place(where, clients, now)) is not None:
+            subject, culprit = names | Subject.of(*domain), "switch"
+            reason = f"{where} does not answer the {len(clients)} nodes of {domain[0]} {domain[1]}"
             reason += ", and answers others"
         else:
             subject = names if names.names() else Subject(mount=where)

@@ -137,7 +137,7 @@ class UnstableNodeRule(Rule):
         record.times.append(when)
         if len(self._records) > NODES_MAX:
             del self._records[
-                next((name for name, one in self._records.items() if one.ends is None), node)
+                next((name for name, record in self._records.items() if record.ends is None), node)
             ]
         if record.ends is None and record.count < UNSTABLE_AT:
             return
@@ -145,14 +145,14 @@ class UnstableNodeRule(Rule):
         longest = max(
             (after - before for before, after in list(pairwise(record.times))[-3:]), default=0.0
         )
-        calm = min(max(CALM_TIMES * longest, CALM_SECONDS_MIN), CALM_SECONDS_MAX)
-        record.ends = when + (CALM_SECONDS_MAX if record.notified else calm)
+        stable_seconds = min(max(CALM_TIMES * longest, CALM_SECONDS_MIN), CALM_SECONDS_MAX)
+        record.ends = when + (CALM_SECONDS_MAX if record.notified else stable_seconds)
         times = f"{len(record.times)} times" + (
             " or more" if len(record.times) == TIMES_MAX else ""
         )
         text = f"{node} fell silent and came back {times} within {when - record.began:.0f} s"
-        heard = f"{node} sends heartbeats again after {silent:.1f} s"
-        piece = confirmation(when, "heartbeat", Subject(node=node), heard)
+        recovery_text = f"{node} sends heartbeats again after {silent:.1f} s"
+        piece = confirmation(when, "heartbeat", Subject(node=node), recovery_text)
         self.suspicions.suspect(
             "node.unstable",
             Subject(node=node),

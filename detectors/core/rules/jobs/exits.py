@@ -168,7 +168,7 @@ class ExitRule(Rule):
         if (
             code == 0
             and len(state.exits) == state.size
-            and all(one == 0 for one, _ in state.exits.values())
+            and all(exit_code == 0 for exit_code, _ in state.exits.values())
         ):
             # All ranks ended with code 0: the job has finished and cannot hang.
             state.ended = True
@@ -207,8 +207,8 @@ class ExitRule(Rule):
         # nothing. So the exit is a fault of its own, which that incident takes in if it is open.
         node = state.slots[rank][0]
         return not any(
-            one.response == "restart" and one.since < state.began_t
-            for one in self.suspicions.of_node(node)
+            suspicion.response == "restart" and suspicion.since < state.began_t
+            for suspicion in self.suspicions.of_node(node)
         )
 
     def _note_outcome(
@@ -327,8 +327,8 @@ class ExitRule(Rule):
             return inf
         return min(
             [
-                *(one[-1] for one in self._waiting.values()),
-                *(one[-1] for one in self._open.values()),
+                *(entry[-1] for entry in self._waiting.values()),
+                *(entry[-1] for entry in self._open.values()),
                 *self._unsure.values(),
             ],
             default=inf,

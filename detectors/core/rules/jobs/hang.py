@@ -174,7 +174,7 @@ class HangRule(Rule):
             self._release(state, now, f"{what} (step {state.step})")
         if name in self._timeouts:
             known = self._timeouts.pop(name)
-            if newer := [one for one in known if one[0] >= state.progress_t]:
+            if newer := [entry for entry in known if entry[0] >= state.progress_t]:
                 self._timeouts[name] = newer
 
     def _process_exit(self, signal: Signal, payload: Payload, now: float) -> None:
@@ -381,8 +381,13 @@ class HangRule(Rule):
         usual = state.steps.value
         # While a few ranks load data and the others wait, the pace of training counts, whatever a
         # load may take.
-        paced = phase == "train" or (phase == "data" and not is_loading(state))
-        if paced and usual is not None and len(state.steps) >= PACE_STEPS and state.steps_seen >= 1:
+        uses_step_time = phase == "train" or (phase == "data" and not is_loading(state))
+        if (
+            uses_step_time
+            and usual is not None
+            and len(state.steps) >= PACE_STEPS
+            and state.steps_seen >= 1
+        ):
             soft = max(self.policy.hang_steps * usual, self.policy.hang_seconds_min)
             return min(soft, hard), hard
         return None, hard
@@ -480,9 +485,11 @@ class HangRule(Rule):
         settled_t = positions.settled_t(state.size)
         if now < settled_t:
             self._judge_at(state, settled_t)
-        odd = self._odd_gpu(state.node_ranks, state.progress_t, now) or self._odd.get(state.name)
-        if odd is not None and odd[0].job == state.name:
-            self._odd[state.name] = odd
+        outlier = self._odd_gpu(state.node_ranks, state.progress_t, now) or self._odd.get(
+            state.name
+        )
+        if outlier is not None and outlier[0].job == state.name:
+            self._odd[state.name] = outlier
         stuck = self._stuck.get(state.name, {})
         culprits = Culprits(self.cluster, state, positions, stuck, self._odd.get(state.name), now)
         charge = culprits.charge(phase, text, has_records=now >= settled_t)

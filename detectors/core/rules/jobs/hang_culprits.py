@@ -70,18 +70,18 @@ class Culprits:
         state, positions = self.state, self.positions
         charge = Charge(Subject(job=state.name), text)
         head = positions.head(state.groups, state.size) if has_records else None
-        odd, loading = positions.odd_ranks(state.size), self._loading_ranks()
-        if head is not None and head.missing and odd:
-            head = head if tuple(odd) == head.ranks else None  # a record may be lost
+        outliers, loading = positions.odd_ranks(state.size), self._loading_ranks()
+        if head is not None and head.missing and outliers:
+            head = head if tuple(outliers) == head.ranks else None  # a record may be lost
         if len(self.stuck) == 1 and (head is None or head.ranks == tuple(self.stuck)):
             [(rank, process)] = self.stuck.items()
             self._name(charge, [rank], process, f"rank {rank} {STUCK_STATES[process][0]}")
             charge.culprit = STUCK_STATES[process][1]
         elif head is not None:
             self._blame_head(charge, head)
-        elif odd:
-            self._name(charge, odd, "odd_stack", f"the others wait for {name_ranks(odd)}")
-            charge.culprit = self._host_culprit(odd, None)
+        elif outliers:
+            self._name(charge, outliers, "odd_stack", f"the others wait for {name_ranks(outliers)}")
+            charge.culprit = self._host_culprit(outliers, None)
         elif loading:
             self._name(charge, loading, "in_data")
         else:
@@ -89,10 +89,10 @@ class Culprits:
         in_data = {*loading, *positions.ranks_in("data")}
         if charge.ranks and in_data >= set(charge.ranks) and not charge.is_certain:
             self._blame_loader(charge)
-        if places := positions.places(charge.ranks):
-            charge.text += "; stacks: " + "; ".join(place for _, place in places)
-        for rank, place in places:
-            self._add_piece(charge, "stacks", rank, place)
+        if locations := positions.places(charge.ranks):
+            charge.text += "; stacks: " + "; ".join(location for _, location in locations)
+        for rank, location in locations:
+            self._add_piece(charge, "stacks", rank, location)
         return charge
 
     def _name(self, charge: Charge, ranks: Sequence[int], code: str, text: str = "") -> None:

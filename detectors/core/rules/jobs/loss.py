@@ -187,8 +187,8 @@ class LossRule:
             recent = deque[float](maxlen=self.policy.loss_flat_reports)
             # A job that goes back before its best level is another run, or repeats this one.
             resumes = series and isinstance(step, NUMBER) and step > series.course.level.best.step
-            course = series.course if series and resumes else Course()
-            series = self._series[state.name] = _Series(state.incarnation, recent, course)
+            history = series.course if series and resumes else Course()
+            series = self._series[state.name] = _Series(state.incarnation, recent, history)
         if not isinstance(step, NUMBER):
             return
         if payload.unchanged is not None:
@@ -252,28 +252,31 @@ class LossRule:
 
     def can_note(self, state: JobState, steps: NodeSteps) -> bool:
         """Return whether `step` would only keep the ranks' figures, because nothing is wrong."""
-        series, shared, each = self._series.get(state.name), steps.shared, steps.each
+        series, shared, per_rank = self._series.get(state.name), steps.shared, steps.each
         if series is None:
-            return not (each.loss or each.grad_norm or each.unchanged) and shared.lr is UNSET
+            return (
+                not (per_rank.loss or per_rank.grad_norm or per_rank.unchanged)
+                and shared.lr is UNSET
+            )
         return (
             series.incarnation == state.incarnation
             and steps.step <= series.step
             and (series.nan is None and not series.bad_norms)
-            and (not series.frozen and max(each.unchanged, default=0) < UNCHANGED_UPDATES)
+            and (not series.frozen and max(per_rank.unchanged, default=0) < UNCHANGED_UPDATES)
             and (not shared.skipped and shared.scale in (None, series.scale))
             and (not shared.reference_loss or steps.step <= series.reference_step)
         )
 
     def note(self, state: JobState, steps: NodeSteps) -> None:
         """Do what `step` does for each rank, if `can_note` holds."""
-        series, each = self._series.get(state.name), steps.each
+        series, per_rank = self._series.get(state.name), steps.each
         if series is None:
             return
-        if each.unchanged:
+        if per_rank.unchanged:
             series.changing.update(steps.ranks)
-        if each.loss and steps.step == series.step:
-            series.rank_losses.update(zip(steps.ranks, each.loss, strict=True))
-            series.rank_norms.update(zip(steps.ranks, each.grad_norm, strict=False))
+        if per_rank.loss and steps.step == series.step:
+            series.rank_losses.update(zip(steps.ranks, per_rank.loss, strict=True))
+            series.rank_norms.update(zip(steps.ranks, per_rank.grad_norm, strict=False))
 
     # --- not a number ---
 
@@ -356,10 +359,10 @@ class LossRule:
         if series.nan_alone:
             self._suspect(state, "job.loss_nan", now, text, "not_finite_on_rank", rank=rank)
             return
-        spoiled = self._spoiled.setdefault(state.name, {})
-        if step not in spoiled and len(spoiled) >= SPOILED_MAX:
-            spoiled.clear()
-        attempts = spoiled.setdefault(step, set())
+        corrupted = self._spoiled.setdefault(state.name, {})
+        if step not in corrupted and len(corrupted) >= SPOILED_MAX:
+            corrupted.clear()
+        attempts = corrupted.setdefault(step, set())
         attempts.add(state.attempt)
         if len(attempts) > 1:
             text += f", as in {len(attempts)} attempts: its data or the program, no device"
@@ -438,10 +441,10 @@ class LossRule:
                 series.frozen.discard(rank)
                 self._not_stagnant(state, series, "frozen", "the parameters change again", now)
             return
-        was_heard = rank in series.frozen or rank in series.changing
+        was_seen = rank in series.frozen or rank in series.changing
         series.changing.discard(rank)
         # At a rank's second report, a witness that has just started has heard the others too.
-        if was_heard and not series.changing and series.nan is None:
+        if was_seen and not series.changing and series.nan is None:
             text = (
                 f"no parameter has changed in {payload.unchanged} updates{_why_frozen(payload)}: "
                 "direct evidence that nothing is learnt"
@@ -600,7 +603,7 @@ class LossRule:
     # --- replicas ---
 
     def _replica(
-        self, state: JobState, series: _Series, step: int, rank: int, figures: _Figures, now: float
+        self, state: JobState, series: _Series, step: int, rank: int, metrics: _Figures, now: float
     ) -> None:
         """Compare ranks that always report one loss, or one gradient norm.
 
@@ -616,7 +619,7 @@ class LossRule:
             self._compare(state, series, "gradient norm", series.rank_norms, now)
             series.rank_losses = {}
             series.rank_norms = {}
-        series.rank_losses[rank], norm = figures
+        series.rank_losses[rank], norm = metrics
         if norm is not None:
             series.rank_norms[rank] = norm
 
@@ -633,12 +636,16 @@ class LossRule:
         series.agreed[what] = 0
         if agreed < AGREED_STEPS or len(distinct := set(values.values())) != 2:
             return
-        camps = ([rank for rank, value in values.items() if value == one] for one in distinct)
-        odd = min(camps, key=len)
-        if len(odd) == 1 and odd[0] < state.size:
-            text = f"rank {odd[0]} has another {what} than all its replicas, which always agreed"
+        value_groups = (
+            [rank for rank, value in values.items() if value == candidate] for candidate in distinct
+        )
+        minority = min(value_groups, key=len)
+        if len(minority) == 1 and minority[0] < state.size:
+            text = (
+                f"rank {minority[0]} has another {what} than all its replicas, which always agreed"
+            )
             self._suspect(
-                state, "gpu.sdc", now, text, "replica_differs", rank=odd[0], response="page"
+                state, "gpu.sdc", now, text, "replica_differs", rank=minority[0], response="page"
             )
 
     # --- helpers ---

@@ -78,10 +78,10 @@ class RankErrors:
     def add(self, state: JobState, signal: Signal, payload: RankErrorPayload, now: float) -> None:
         """Keep an error. The SDK sends only its text, an agent the name of its entry too."""
         text = signal.text or ""
-        message, is_last_words = self._entry(text, payload)
+        message, is_trailing_error = self._entry(text, payload)
         if message is None or message.role != "cause" or message.log != "job":
             return
-        jobs = self._last_words if is_last_words else self._errors
+        jobs = self._last_words if is_trailing_error else self._errors
         if state.name not in jobs and len(jobs) >= JOBS_MAX:
             del jobs[next(iter(jobs))]
         errors = jobs.setdefault(state.name, {})
@@ -131,7 +131,9 @@ class RankErrors:
         for jobs in (self._errors, self._last_words):
             if errors := jobs.get(job):
                 since = now - LATE_STEP_SECONDS
-                jobs[job] = {who: one for who, one in errors.items() if one.evidence.t > since}
+                jobs[job] = {
+                    who: error for who, error in errors.items() if error.evidence.t > since
+                }
 
     def forget(self, job: str) -> None:
         """Forget all errors of a job."""

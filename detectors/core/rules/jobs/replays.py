@@ -105,17 +105,21 @@ class ReplayRule(Rule):
             step: StepFigures(as_figure(loss), as_figure(norm), samples)
             for step, loss, norm, samples in payload.steps
         }
-        odd = self._follow(state)
+        anomalies = self._follow(state)
         case = self._cases.get(state.name)
         if payload.state == "calm":
-            odd.pop(rank, None)
+            anomalies.pop(rank, None)
         elif payload.state == "odd" and isinstance(signal.value, NUMBER):
             onset = int(signal.value)
-            known = odd.get(rank)
+            known = anomalies.get(rank)
             earlier = known.steps if known is not None and known.onset == onset else {}
             if len(earlier) <= 2 * len(steps):
-                odd[rank] = _OddSteps(onset, payload.by_loss, earlier | steps)
-            if case is not None and case.stage is _Stage.COLLECTING and len(odd) == state.size:
+                anomalies[rank] = _OddSteps(onset, payload.by_loss, earlier | steps)
+            if (
+                case is not None
+                and case.stage is _Stage.COLLECTING
+                and len(anomalies) == state.size
+            ):
                 self._hurry(state, case, now)
         elif payload.state == "replayed" and case is not None and case.stage is _Stage.REPLAYING:
             case.after[rank] = steps
@@ -170,15 +174,15 @@ class ReplayRule(Rule):
 
     def _follow(self, state: JobState) -> dict[int, _OddSteps]:
         """Return the wrong steps of the job's newest attempt, which any signal may have begun."""
-        incarnation, odd = self._odd.get(state.name, ("", {}))
+        incarnation, anomalies = self._odd.get(state.name, ("", {}))
         if incarnation != state.incarnation:
             self._forget_ended_jobs()
-            odd = {}
-            self._odd[state.name] = (state.incarnation, odd)
+            anomalies = {}
+            self._odd[state.name] = (state.incarnation, anomalies)
             case = self._cases.get(state.name)
             if case is not None and case.current != state.incarnation:
                 self._begin_replay(state, case)
-        return odd
+        return anomalies
 
     def _begin_replay(self, state: JobState, case: _Case) -> None:
         if case.stage not in (_Stage.ASKED, _Stage.REPLAYING):
@@ -211,8 +215,10 @@ class ReplayRule(Rule):
 
     def _hurry(self, state: JobState, case: _Case, now: float) -> None:
         """End the wait for the ranks' figures if all have reported a step that is not finite."""
-        odd = self._follow(state)
-        if len(odd) == state.size and all(_first_nan(one) is not None for one in odd.values()):
+        anomalies = self._follow(state)
+        if len(anomalies) == state.size and all(
+            _first_nan(anomaly) is not None for anomaly in anomalies.values()
+        ):
             self._wait(case, now)
 
     def advance(self, now: float) -> None:
@@ -242,28 +248,40 @@ class ReplayRule(Rule):
         if suspicion is None:
             del self._cases[state.name]
             return
-        odd = self._follow(state)
+        anomalies = self._follow(state)
         if case.fault == "job.loss_nan":
-            causes = {rank: one for rank, one in odd.items() if _first_nan(one) is not None}
+            causes = {
+                rank: anomaly
+                for rank, anomaly in anomalies.items()
+                if _first_nan(anomaly) is not None
+            }
         else:
-            causes = {r: one for r, one in odd.items() if state.step - one.onset >= LASTING_STEPS}
+            causes = {
+                r: anomaly
+                for r, anomaly in anomalies.items()
+                if state.step - anomaly.onset >= LASTING_STEPS
+            }
         if not causes:
             case.stage = _Stage.DECLINED
             self._release_held(state, case, now)
             return
-        onset = case.onset = min(one.onset for one in causes.values())
-        case.first_ranks = frozenset(rank for rank, one in causes.items() if one.onset == onset)
-        nans = [step for one in causes.values() if (step := _first_nan(one)) is not None]
+        onset = case.onset = min(anomaly.onset for anomaly in causes.values())
+        case.first_ranks = frozenset(
+            rank for rank, anomaly in causes.items() if anomaly.onset == onset
+        )
+        nans = [step for anomaly in causes.values() if (step := _first_nan(anomaly)) is not None]
         last = min([onset + STEPS_AFTER, *nans])
         case.before = {
-            rank: {step: figures for step, figures in one.steps.items() if step <= last}
-            for rank, one in odd.items()
+            rank: {step: metrics for step, metrics in anomaly.steps.items() if step <= last}
+            for rank, anomaly in anomalies.items()
         }
         own = sorted(rank for rank in case.first_ranks if causes[rank].by_loss)
         nodes = {state.slots[rank][0] for rank in own}
-        with_loss = sum(any(one.loss for one in steps.values()) for steps in case.before.values())
+        with_loss = sum(
+            any(metrics.loss for metrics in steps.values()) for steps in case.before.values()
+        )
         # Where all losses go wrong at once, the update of the step before may be the cause.
-        is_common = len(own) == with_loss and (len(odd) > len(own) or len(own) == state.size)
+        is_common = len(own) == with_loss and (len(anomalies) > len(own) or len(own) == state.size)
         if len(nodes) == 1:
             case.suspects = {rank: self.cluster.rank_subject(state, rank) for rank in own}
         first = max(onset - is_common, 0)
@@ -349,11 +367,11 @@ class ReplayRule(Rule):
         assert plan is not None
         has_moved = plan.node is not None and plan.node not in state.node_ranks
         text = f"step {found.step} went wrong ({case.fault}), and did so again in its replay"
-        doubt = found.doubt or ("" if has_moved else "no suspected slot ran on another node")
+        caveat = found.doubt or ("" if has_moved else "no suspected slot ran on another node")
         if has_moved:
             text += f" without {plan.node}"
-        if doubt:
-            text += f". That points to the data or the program, but is not sure: {doubt}"
+        if caveat:
+            text += f". That points to the data or the program, but is not sure: {caveat}"
         else:
             text += ". The cause is the data or the program"
         text += f". {_samples(case, found.step)}"
@@ -363,7 +381,7 @@ class ReplayRule(Rule):
         else:
             text += ". The script does not read `step.is_skipped`, so nothing is skipped"
         subject = Subject(job=state.name)
-        replaced = [(case.fault, case.incarnation), *((one, case.current) for one in case.held)]
+        replaced = [(case.fault, case.incarnation), *((fault, case.current) for fault in case.held)]
         self.suspicions.suspect(
             "job.bad_batch",
             subject,
@@ -376,7 +394,7 @@ class ReplayRule(Rule):
             decisive=True,
             details=VoteDetails(
                 attempt=state.attempt,
-                verdict=ReplayVerdict(cause="data", sure=not doubt, step=found.step),
+                verdict=ReplayVerdict(cause="data", sure=not caveat, step=found.step),
                 replay=msgspec.structs.replace(plan, node=None, skips=True) if skips else None,
                 replaces=tuple(vote_key(fault, subject, start) for fault, start in replaced),
             ),
@@ -451,12 +469,13 @@ def _waited(state: JobState, now: float) -> float:
     return now + WAIT_SECONDS + WAIT_STEPS * (state.steps.value or 0.0)
 
 
-def _first_nan(odd: _OddSteps) -> int | None:
+def _first_nan(anomaly: _OddSteps) -> int | None:
     """Return a rank's first step from its onset on with a figure that is not finite."""
     steps = (
         step
-        for step, one in odd.steps.items()
-        if step >= odd.onset and not math.isfinite((one.loss or 0.0) + (one.norm or 0.0))
+        for step, metrics in anomaly.steps.items()
+        if step >= anomaly.onset
+        and not math.isfinite((metrics.loss or 0.0) + (metrics.norm or 0.0))
     )
     return min(steps, default=None)
 

@@ -165,7 +165,9 @@ class ResumeRule:
                     incarnation="",
                 )
             case "gone_back":  # for a replay; the later snapshots were set aside
-                history.committed = {at: one for at, one in history.committed.items() if at <= step}
+                history.committed = {
+                    at: commit for at, commit in history.committed.items() if at <= step
+                }
             case "restored":
                 self._restored(state, history, step, payload, now)
             case "mismatch" if self.cluster.job_of(signal, payload, now) is not None:
@@ -245,7 +247,9 @@ class ResumeRule:
             history.before = list(history.reports)
             history.after = []
             earlier = (
-                at for at, one in history.committed.items() if start is None or one.start != start
+                at
+                for at, commit in history.committed.items()
+                if start is None or commit.start != start
             )
             if 0 <= step < (newer := max(earlier, default=-1)):
                 text = f"step {step} was restored, and step {newer} had been committed"
@@ -296,8 +300,10 @@ class ResumeRule:
         if len(history.after) < LOSSES_AFTER:
             return
         history.before = None
-        losses = [one.loss for one in before if one.step <= step and one.loss is not None]
-        losses = losses or [one.loss for one in before if one.loss is not None]
+        losses = [
+            report.loss for report in before if report.step <= step and report.loss is not None
+        ]
+        losses = losses or [report.loss for report in before if report.loss is not None]
         if len(losses) < self.thresholds.resume_losses:
             return
         recent = sorted(losses[-LOSSES_BEFORE:])
@@ -326,7 +332,7 @@ class ResumeRule:
             total is not None and state.step >= SCHEDULE_END * total
         ):
             return
-        known = [one for one in history.reports if one.rate]
+        known = [report for report in history.reports if report.rate]
         if known and _off_schedule(known, known[-1].step + 1, 0.0) is None:
             return  # it fell to 0 gradually
         if not known and history.restored is None:
@@ -394,10 +400,10 @@ def _off_schedule(before: list[_Report], step: int, rate: float) -> float | None
 
     None: it fits.
     """
-    known = [(one.step, one.rate) for one in before if one.rate is not None]
+    known = [(report.step, report.rate) for report in before if report.rate is not None]
     if not known:
         return None
-    near_step, near = min(known, key=lambda one: abs(one[0] - step))
+    near_step, near = min(known, key=lambda point: abs(point[0] - step))
     if near > 0 and near / RATE_FACTOR <= rate <= near * RATE_FACTOR:
         return None
     steepest = max(

@@ -72,21 +72,25 @@ class Persistence(Generic[T]):
         enough = math.log(ODDS * among)
         counts = {}
         self.found = {one for one in self.found if self.count(one) > WINDOW - PERSISTENT}
-        for one in {*self._counts, *slow}:
-            hits, misses = self._counts.get(one, (0, 0))
-            if one not in slow:
+        for candidate in {*self._counts, *slow}:
+            hits, misses = self._counts.get(candidate, (0, 0))
+            if candidate not in slow:
                 misses += 1
             elif hits * up + misses * down < 2 * enough:  # so that it falls soon after a repair
                 hits += 1
             if (total := hits * up + misses * down) > 0:
-                counts[one] = hits, misses
-            if total >= enough and len(self.steps) == WINDOW and self.count(one) >= PERSISTENT:
-                self.found.add(one)
+                counts[candidate] = hits, misses
+            if (
+                total >= enough
+                and len(self.steps) == WINDOW
+                and self.count(candidate) >= PERSISTENT
+            ):
+                self.found.add(candidate)
         self._counts = counts
 
-    def count(self, one: T) -> int:
+    def count(self, member: T) -> int:
         """Return in how many of the last steps it was slow."""
-        return sum(one in step for step in self.steps)
+        return sum(member in step for step in self.steps)
 
 
 class _Finding(NamedTuple):
@@ -157,9 +161,9 @@ class StragglerRule:
 
     def remember(self, memory: EngineMemory) -> None:
         """Add the levels of each job that runs."""
-        for name, pace in self._paces.items():
+        for name, timing in self._paces.items():
             state = self.cluster.jobs.get(name)
-            if state and not state.over and (known := pace.whole.memory(*pace.work)):
+            if state and not state.over and (known := timing.whole.memory(*timing.work)):
                 memory.paces[name] = known
 
     def recall(self, memory: EngineMemory) -> None:
@@ -167,15 +171,15 @@ class StragglerRule:
         for name, known in memory.paces.items():
             state = self.cluster.jobs.get(name)
             if state is not None and (state.launch, state.size) == (known.launch, known.ranks):
-                pace = self._paces.get(name) or self._begin_attempt(state, None)
-                pace.whole.recall(known)
+                timing = self._paces.get(name) or self._begin_attempt(state, None)
+                timing.whole.recall(known)
 
     def start_over(self, state: JobState) -> None:
         """Forget the pace of a job whose steps count from 0 again; its suspicions end as usual."""
-        if (pace := self._paces.get(state.name)) is not None:
+        if (timing := self._paces.get(state.name)) is not None:
             whole = JobPace(self.policy)
             self._paces[state.name] = _Pace(
-                pace.incarnation, whole, pace.work, suspected=pace.suspected
+                timing.incarnation, whole, timing.work, suspected=timing.suspected
             )
 
     def step(
@@ -183,132 +187,136 @@ class StragglerRule:
     ) -> tuple[SlowRank, ...]:
         """Judge a finished step of one rank, or of the whole job; return persistent slow ranks."""
         slow: tuple[SlowRank, ...] = ()
-        pace = self._paces.get(state.name)
-        if pace is None or pace.incarnation != state.incarnation:
-            pace = self._begin_attempt(state, pace)
+        timing = self._paces.get(state.name)
+        if timing is None or timing.incarnation != state.incarnation:
+            timing = self._begin_attempt(state, timing)
         step = signal.value
-        if step != pace.step:
-            if not isinstance(step, NUMBER) or step < pace.step:
+        if step != timing.step:
+            if not isinstance(step, NUMBER) or step < timing.step:
                 return slow
-            if pace.seconds or pace.compute or pace.wait or pace.data:
-                slow = self._close(state, pace, now)
-            pace.step = int(step)
+            if timing.seconds or timing.compute or timing.wait or timing.data:
+                slow = self._close(state, timing, now)
+            timing.step = int(step)
         seconds = payload.pace_s or payload.step_s
         if seconds is not None:
             if payload.data_s and not payload.pace_s and self.thresholds.sees_jobs:
                 seconds += payload.data_s  # a log's step includes it
-            pace.seconds = seconds if seconds > pace.seconds else pace.seconds
+            timing.seconds = seconds if seconds > timing.seconds else timing.seconds
         rank = signal.rank
         if rank is None:
             return slow
         if (value := payload.compute_s) is not None:
-            pace.compute[rank] = value
+            timing.compute[rank] = value
         if payload.stage is not None:
-            pace.stage[rank] = payload.stage
+            timing.stage[rank] = payload.stage
         if (value := payload.wait_s) is not None:
-            pace.wait[rank] = value
+            timing.wait[rank] = value
         if (value := payload.data_s) is not None:
-            pace.data[rank] = value
+            timing.data[rank] = value
             if rank:
-                pace.other_seconds = payload.step_s or 0.0
+                timing.other_seconds = payload.step_s or 0.0
             else:
-                pace.first_seconds = payload.step_s or 0.0
-        if len(pace.compute) == state.size and pace.compute:
-            slow += self._close(state, pace, now)
+                timing.first_seconds = payload.step_s or 0.0
+        if len(timing.compute) == state.size and timing.compute:
+            slow += self._close(state, timing, now)
         return slow
 
     def can_note(self, state: JobState, steps: NodeSteps) -> bool:
         """Return whether `step` would neither begin nor complete a step, nor hear of rank 0."""
-        pace = self._paces.get(state.name)
+        timing = self._paces.get(state.name)
         return (
-            pace is not None
-            and pace.incarnation == state.incarnation
-            and steps.step <= pace.step
-            and len(pace.compute) + len(steps.each.compute_s) < state.size
+            timing is not None
+            and timing.incarnation == state.incarnation
+            and steps.step <= timing.step
+            and len(timing.compute) + len(steps.each.compute_s) < state.size
             and 0 not in steps.ranks
         )
 
     def note(self, state: JobState, steps: NodeSteps) -> None:
         """Do what `step` does for each rank, if `can_note` holds."""
-        pace, each = self._paces[state.name], steps.each
+        pace, per_rank = self._paces[state.name], steps.each
         if steps.step < pace.step:
             return
-        seconds: Iterable[float] = each.pace_s or each.step_s
-        if each.data_s and not each.pace_s and self.thresholds.sees_jobs:
-            seconds = map(add, seconds, each.data_s)
+        seconds: Iterable[float] = per_rank.pace_s or per_rank.step_s
+        if per_rank.data_s and not per_rank.pace_s and self.thresholds.sees_jobs:
+            seconds = map(add, seconds, per_rank.data_s)
         pace.seconds = max((pace.seconds, *seconds))
-        pace.compute.update(zip(steps.ranks, each.compute_s, strict=False))
-        if each.stage:
-            pace.stage.update(zip(steps.ranks, each.stage, strict=True))
-        if each.wait_s:
-            pace.wait.update(zip(steps.ranks, each.wait_s, strict=True))
-        if each.data_s:
-            pace.data.update(zip(steps.ranks, each.data_s, strict=True))
-            pace.other_seconds = each.step_s[-1] if each.step_s else 0.0
+        pace.compute.update(zip(steps.ranks, per_rank.compute_s, strict=False))
+        if per_rank.stage:
+            pace.stage.update(zip(steps.ranks, per_rank.stage, strict=True))
+        if per_rank.wait_s:
+            pace.wait.update(zip(steps.ranks, per_rank.wait_s, strict=True))
+        if per_rank.data_s:
+            pace.data.update(zip(steps.ranks, per_rank.data_s, strict=True))
+            pace.other_seconds = per_rank.step_s[-1] if per_rank.step_s else 0.0
 
     def _begin_attempt(self, state: JobState, before: _Pace | None) -> _Pace:
         work = state.launch, state.size
-        goes_on = before is not None and before.work == work and self.thresholds.sees_jobs
-        whole = before.whole if before is not None and goes_on else JobPace(self.policy)
-        pace = self._paces[state.name] = _Pace(state.incarnation, whole, work)
-        return pace
+        continues = before is not None and before.work == work and self.thresholds.sees_jobs
+        whole = before.whole if before is not None and continues else JobPace(self.policy)
+        timing = self._paces[state.name] = _Pace(state.incarnation, whole, work)
+        return timing
 
     # --- one step is complete ---
 
-    def _close(self, state: JobState, pace: _Pace, now: float) -> tuple[SlowRank, ...]:
-        has_parts = pace.compute or pace.wait or pace.data
-        if not (has_parts or pace.of_ranks or pace.of_loaders or pace.lasted):
+    def _close(self, state: JobState, timing: _Pace, now: float) -> tuple[SlowRank, ...]:
+        has_parts = timing.compute or timing.wait or timing.data
+        if not (has_parts or timing.of_ranks or timing.of_loaders or timing.lasted):
             # Only the whole job has a time, as in a log.
-            findings = self._judge_whole(state, pace, 0.0, is_explained=False)
-            if findings or pace.suspected:
-                self._vote(state, pace, findings, now)
-            pace.seconds = 0.0
+            findings = self._judge_whole(state, timing, 0.0, is_explained=False)
+            if findings or timing.suspected:
+                self._vote(state, timing, findings, now)
+            timing.seconds = 0.0
             return ()
-        has_ranks = len(pace.compute) >= 3 or len(pace.wait) >= 3
+        has_ranks = len(timing.compute) >= 3 or len(timing.wait) >= 3
         if has_ranks:
-            pace.of_ranks = self._judge_ranks(state, pace)
-        data_seconds = median(pace.data.values()) if pace.data else 0.0
-        if len(pace.data) >= 3:
-            pace.of_loaders = self._judge_loaders(state, pace, data_seconds)
-        findings = pace.of_ranks + pace.of_loaders
-        is_explained = any(one.response == "page" for one in findings)
-        if self.thresholds.is_ongoing and (findings or pace.lasted):
-            findings = self._watch_first(pace, findings)
-        if pace.seconds:
-            findings += self._judge_whole(state, pace, data_seconds, is_explained=is_explained)
-        if findings or pace.suspected:
-            self._vote(state, pace, findings, now)
-        pace.seconds = 0.0
+            timing.of_ranks = self._judge_ranks(state, timing)
+        data_seconds = median(timing.data.values()) if timing.data else 0.0
+        if len(timing.data) >= 3:
+            timing.of_loaders = self._judge_loaders(state, timing, data_seconds)
+        findings = timing.of_ranks + timing.of_loaders
+        is_explained = any(finding.response == "page" for finding in findings)
+        if self.thresholds.is_ongoing and (findings or timing.lasted):
+            findings = self._watch_first(timing, findings)
+        if timing.seconds:
+            findings += self._judge_whole(state, timing, data_seconds, is_explained=is_explained)
+        if findings or timing.suspected:
+            self._vote(state, timing, findings, now)
+        timing.seconds = 0.0
         if has_parts:
-            pace.compute, pace.wait, pace.data = {}, {}, {}
-        return tuple(self._slow_gpus(state, pace.of_ranks)) if has_ranks else ()
+            timing.compute, timing.wait, timing.data = {}, {}, {}
+        return tuple(self._slow_gpus(state, timing.of_ranks)) if has_ranks else ()
 
-    def _watch_first(self, pace: _Pace, findings: list[_Finding]) -> list[_Finding]:
+    def _watch_first(self, timing: _Pace, findings: list[_Finding]) -> list[_Finding]:
         """Let findings page only once they have lasted: a busy host holds up a few short steps."""
-        before = pace.lasted
-        first = (WINDOW - 1) * pace.seconds
-        pace.lasted = {one.key: before.get(one.key, first) + pace.seconds for one in findings}
+        before = timing.lasted
+        first = (WINDOW - 1) * timing.seconds
+        timing.lasted = {
+            finding.key: before.get(finding.key, first) + timing.seconds for finding in findings
+        }
         least = self.policy.slow_steps_seconds_min
         return [
-            one._replace(response="watch") if 0 < pace.lasted[one.key] < least else one
-            for one in findings
+            finding._replace(response="watch")
+            if 0 < timing.lasted[finding.key] < least
+            else finding
+            for finding in findings
         ]
 
     def _slow_gpus(self, state: JobState, findings: list[_Finding]) -> Iterator[SlowRank]:
-        for one in findings:
-            if one.subject.rank is not None:
-                node, gpu = self.cluster.slot_of(state, one.subject.rank)
+        for finding in findings:
+            if finding.subject.rank is not None:
+                node, gpu = self.cluster.slot_of(state, finding.subject.rank)
                 if gpu is not None:
-                    yield node, gpu, one.text
-            elif one.subject.node is not None:
-                yield one.subject.node, None, one.text
+                    yield node, gpu, finding.text
+            elif finding.subject.node is not None:
+                yield finding.subject.node, None, finding.text
 
-    def _judge_ranks(self, state: JobState, pace: _Pace) -> list[_Finding]:
+    def _judge_ranks(self, state: JobState, timing: _Pace) -> list[_Finding]:
         """Compare each rank's own work with that of its equals, and the stages with each other."""
-        own = pace.compute
+        own = timing.compute
         if len(own) < 3:
-            own = {rank: max(pace.seconds - value, 0.0) for rank, value in pace.wait.items()}
-        stages = _stages(state, pace, own)
+            own = {rank: max(timing.seconds - value, 0.0) for rank, value in timing.wait.items()}
+        stages = _stages(state, timing, own)
         usual: dict[int, float] = {}
         #: Slow rank -> the time of its equals.
         slow: dict[int, float] = {}
@@ -317,33 +325,43 @@ class StragglerRule:
                 usual[number] = middle = median_low(times)
                 if max(times) > (least := _least_slow(middle, self.policy)):
                     slow |= {rank: middle for rank in members if own.get(rank, 0.0) > least}
-        if slow and len(pace.wait) >= 3:
+        if slow and len(timing.wait) >= 3:
             # Who computes long and waits as long as the others was held up by what held up all.
-            most = 0.5 * median(pace.wait.values()) + WAIT_SLACK_SECONDS
-            slow = {rank: one for rank, one in slow.items() if pace.wait.get(rank, 0.0) <= most}
-        pace.ranks.add(slow, len(own))
-        pace.nodes.add({state.slots[rank][0] for rank in slow}, len(state.node_ranks))
+            most = 0.5 * median(timing.wait.values()) + WAIT_SLACK_SECONDS
+            slow = {
+                rank: slowdown
+                for rank, slowdown in slow.items()
+                if timing.wait.get(rank, 0.0) <= most
+            }
+        timing.ranks.add(slow, len(own))
+        timing.nodes.add({state.slots[rank][0] for rank in slow}, len(state.node_ranks))
         findings = (
-            self._blame(state, pace, own, slow) if pace.ranks.found or pace.nodes.found else []
+            self._blame(state, timing, own, slow)
+            if timing.ranks.found or timing.nodes.found
+            else []
         )
         if len(usual) > 1:
-            findings += self._judge_stages(state, pace, stages, usual)
+            findings += self._judge_stages(state, timing, stages, usual)
         return findings
 
     def _blame(
-        self, state: JobState, pace: _Pace, own: dict[int, float], slow: dict[int, float]
+        self, state: JobState, timing: _Pace, own: dict[int, float], slow: dict[int, float]
     ) -> list[_Finding]:
         """Return a finding for each slow rank, or for its node if several ranks there are slow."""
         by_node: dict[str, list[int]] = {}
-        for rank in sorted(pace.ranks.found):
+        for rank in sorted(timing.ranks.found):
             by_node.setdefault(state.slots[rank][0], []).append(rank)
         if len(state.node_ranks) > 1:
-            known = {one.subject.node for one in pace.of_ranks if one.subject.rank is not None}
+            known = {
+                finding.subject.node
+                for finding in timing.of_ranks
+                if finding.subject.rank is not None
+            }
             # A node's sum grows first if its other ranks are slow now and then.
             by_node |= {
                 node: []
-                for node in pace.nodes.found - by_node.keys() - known
-                if all(pace.ranks.count(rank) < PERSISTENT for rank in state.node_ranks[node])
+                for node in timing.nodes.found - by_node.keys() - known
+                if all(timing.ranks.count(rank) < PERSISTENT for rank in state.node_ranks[node])
             }
         if len(by_node) > NODES_MAX:
             text = (
@@ -354,19 +372,19 @@ class StragglerRule:
         findings = []
         for node, ranks in sorted(by_node.items()):
             if len(ranks) != 1:
-                text = f"ranks of {node} are slow in {pace.nodes.count(node)} of {WINDOW} steps"
+                text = f"ranks of {node} are slow in {timing.nodes.count(node)} of {WINDOW} steps"
                 text += f" (ranks {', '.join(map(str, ranks))})" if ranks else ""
                 is_part = 0 < len(ranks) < len(state.node_ranks[node])
                 text += f"; the likely cause is the node{', or these GPUs' if is_part else ''}"
                 if lost := [
                     own[rank] - slow[rank] for rank in state.node_ranks[node] if rank in slow
                 ]:
-                    text += self._cost(state, max(lost), pace.seconds)
+                    text += self._cost(state, max(lost), timing.seconds)
                 subject = Subject(job=state.name, node=node)
                 findings.append(_Finding("job.straggler", subject, text, "node", "node"))
                 continue
             [rank] = ranks
-            text = f"rank {rank} on {node} is slow in {pace.ranks.count(rank)} of {WINDOW} steps"
+            text = f"rank {rank} on {node} is slow in {timing.ranks.count(rank)} of {WINDOW} steps"
             if slow.get(rank):
                 text += (
                     f", its compute time is {own[rank] / slow[rank]:.2f} times that of its peers"
@@ -374,7 +392,7 @@ class StragglerRule:
             has_gpu = len(state.node_ranks[node]) > 1 and state.slots[rank][1] >= 0
             text += f"; the likely cause is its {'GPU' if has_gpu else 'node'}"
             if slow.get(rank):
-                text += self._cost(state, own[rank] - slow[rank], pace.seconds)
+                text += self._cost(state, own[rank] - slow[rank], timing.seconds)
             subject = self.cluster.rank_subject(state, rank)
             culprit = "gpu" if has_gpu else "node"
             findings.append(_Finding("job.straggler", subject, text, "persistent", culprit))
@@ -383,69 +401,72 @@ class StragglerRule:
     def _judge_stages(
         self,
         state: JobState,
-        pace: _Pace,
+        timing: _Pace,
         stages: Mapping[int, Collection[int]],
         usual: dict[int, float],
     ) -> list[_Finding]:
         """Return the finding about stages whose ranks all work longer than the others."""
         middle = median_low(usual.values())
         least = max(UNEVEN_RATIO * middle, middle + self.policy.straggler_seconds_min)
-        pace.stages.add({stage for stage, one in usual.items() if one > least}, len(usual))
-        if not pace.stages.found:
+        timing.stages.add(
+            {stage for stage, seconds in usual.items() if seconds > least}, len(usual)
+        )
+        if not timing.stages.found:
             return []
-        stage = max(sorted(pace.stages.found), key=lambda one: usual.get(one, 0.0))
+        stage = max(sorted(timing.stages.found), key=lambda stage: usual.get(stage, 0.0))
         if stage not in usual:  # none of its ranks was seen in this step
-            return [one for one in pace.of_ranks if one.code == "uneven_stage"]
+            return [finding for finding in timing.of_ranks if finding.code == "uneven_stage"]
         longest = usual[stage]
         text = (
             f"the layout is uneven: the stage of rank {min(stages[stage])} works "
             f"{longest:.2f} s in a step, the median stage {middle:.2f} s"
-        ) + self._cost(state, longest - middle, pace.seconds)
+        ) + self._cost(state, longest - middle, timing.seconds)
         subject = Subject(job=state.name)
         return [_Finding("job.straggler", subject, text, "uneven_stage", "app", "watch")]
 
-    def _judge_loaders(self, state: JobState, pace: _Pace, usual: float) -> list[_Finding]:
+    def _judge_loaders(self, state: JobState, timing: _Pace, usual: float) -> list[_Finding]:
         """Return a finding for each of the few ranks that wait for data longer than is `usual`."""
         least = max(
-            self.policy.data_wait_ratio * pace.seconds or math.inf,
+            self.policy.data_wait_ratio * timing.seconds or math.inf,
             DATA_TIMES * max(usual, 1e-6),
         )
-        starved = {rank for rank, seconds in pace.data.items() if seconds >= least}
+        starved = {rank for rank, seconds in timing.data.items() if seconds >= least}
         if 0 not in starved:
-            pace.calm_steps += 0 in pace.data
-        elif pace.calm_steps < WINDOW and self._is_between_steps(pace):
+            timing.calm_steps += 0 in timing.data
+        elif timing.calm_steps < WINDOW and self._is_between_steps(timing):
             # An older SDK counts all time between steps, where rank 0 waits to print its loss.
             starved.remove(0)
-        pace.starved.add(starved, len(pace.data))
+        timing.starved.add(starved, len(timing.data))
         return [
             _Finding(
                 "job.dataloader_stall",
                 self.cluster.rank_subject(state, rank),
                 f"rank {rank} on {state.slots[rank][0]} waits for its data in "
-                f"{pace.starved.count(rank)} of {WINDOW} steps"
-                + self._cost(state, pace.data.get(rank, usual) - usual, pace.seconds),
+                f"{timing.starved.count(rank)} of {WINDOW} steps"
+                + self._cost(state, timing.data.get(rank, usual) - usual, timing.seconds),
                 "starved",
                 "data",
             )
-            for rank in sorted(pace.starved.found)[:NODES_MAX]
+            for rank in sorted(timing.starved.found)[:NODES_MAX]
         ]
 
-    def _is_between_steps(self, pace: _Pace) -> bool:
+    def _is_between_steps(self, timing: _Pace) -> bool:
         """Return whether rank 0 spent its data time while the others were in their step."""
         return (
-            self.thresholds.sees_jobs and pace.first_seconds + pace.data[0] / 2 < pace.other_seconds
+            self.thresholds.sees_jobs
+            and timing.first_seconds + timing.data[0] / 2 < timing.other_seconds
         )
 
     def _judge_whole(
-        self, state: JobState, pace: _Pace, data_seconds: float, *, is_explained: bool
+        self, state: JobState, timing: _Pace, data_seconds: float, *, is_explained: bool
     ) -> list[_Finding]:
         """Return the finding about a slow job, unless its ranks explain that."""
-        found = pace.whole.add(pace.seconds, data_seconds)
-        if pace.compute:
-            work = sum(pace.compute.values()) / len(pace.compute)
-            pace.last_work.add(work)
-            if found is None and len(pace.first_work) < BASE_STEPS:
-                pace.first_work.add(work)
+        found = timing.whole.add(timing.seconds, data_seconds)
+        if timing.compute:
+            work = sum(timing.compute.values()) / len(timing.compute)
+            timing.last_work.add(work)
+            if found is None and len(timing.first_work) < BASE_STEPS:
+                timing.first_work.add(work)
         if found is None or is_explained:
             return []
         subject = Subject(job=state.name)
@@ -454,10 +475,10 @@ class StragglerRule:
         if found.lacks_data:
             text = found.text + cost
             return [_Finding("job.dataloader_stall", subject, text, found.code, "data", response)]
-        slowest = {min(step) for step in pace.ranks.steps if step}
+        slowest = {min(step) for step in timing.ranks.steps if step}
         if found.code == "slow_series" and len(slowest) > 2:
             return []  # the ranks take turns: some batches are larger
-        text = found.text + _likely_cause(pace, found) + cost
+        text = found.text + _likely_cause(timing, found) + cost
         return [_Finding("job.straggler", subject, text, found.code, "none", response)]
 
     def _cost(self, state: JobState, lost: float, seconds: float) -> str:
@@ -469,48 +490,53 @@ class StragglerRule:
             return f"; that costs about {100 * share:.0f} % of the job's time"
         return f"; that costs about {share * 24 * state.size:.0f} GPU-hours a day"
 
-    def _vote(self, state: JobState, pace: _Pace, findings: list[_Finding], now: float) -> None:
+    def _vote(self, state: JobState, timing: _Pace, findings: list[_Finding], now: float) -> None:
         """Suspect what was found, and retract the rest."""
-        keys = {one.key for one in findings}
-        for fault, key in sorted(pace.suspected - keys, key=str):
+        keys = {finding.key for finding in findings}
+        for fault, key in sorted(timing.suspected - keys, key=str):
             reason = next(
-                (one.text for one in findings if one.fault == fault), "the usual step time again"
+                (finding.text for finding in findings if finding.fault == fault),
+                "the usual step time again",
             )
-            self.suspicions.retract_subject(fault, key, now, reason, pace.incarnation)
-        pace.suspected = keys
-        for one in findings:
-            known = self.suspicions.find(*one.key, state.incarnation)
-            is_known = known is not None and known.reason_code == one.code
+            self.suspicions.retract_subject(fault, key, now, reason, timing.incarnation)
+        timing.suspected = keys
+        for current in findings:
+            known = self.suspicions.find(*current.key, state.incarnation)
+            is_known = known is not None and known.reason_code == current.code
             self.suspicions.suspect(
-                one.fault,
-                one.subject,
-                key_subject=one.key[1],
+                current.fault,
+                current.subject,
+                key_subject=current.key[1],
                 now=now,
                 incarnation=state.incarnation,
-                reason=one.text,
-                reason_code=one.code,
-                evidence=() if is_known else (confirmation(now, "step", one.subject, one.text),),
-                response=one.response,
-                culprit=one.culprit,
+                reason=current.text,
+                reason_code=current.code,
+                evidence=()
+                if is_known
+                else (confirmation(now, "step", current.subject, current.text),),
+                response=current.response,
+                culprit=current.culprit,
                 details=VoteDetails(attempt=state.attempt),
             )
 
 
-def _stages(state: JobState, pace: _Pace, ranks: Collection[int]) -> Mapping[int, Collection[int]]:
+def _stages(
+    state: JobState, timing: _Pace, ranks: Collection[int]
+) -> Mapping[int, Collection[int]]:
     """Return the ranks that do the same work, by a number of their stage."""
     if groups := state.groups.get("dp"):
         return dict(enumerate(groups))
-    if not pace.stage:
+    if not timing.stage:
         return {0: ranks}
     stages: dict[int, list[int]] = {}
     for rank in ranks:
-        stages.setdefault(pace.stage.get(rank, 0), []).append(rank)
+        stages.setdefault(timing.stage.get(rank, 0), []).append(rank)
     return stages
 
 
-def _likely_cause(pace: _Pace, found: Slowness) -> str:
+def _likely_cause(timing: _Pace, found: Slowness) -> str:
     """Return in words where a slow job loses its time, if its ranks report their own work."""
-    before, now = pace.first_work.value, pace.last_work.value
+    before, now = timing.first_work.value, timing.last_work.value
     if not before or not now:
         return ""
     if now / before - 1 >= (found.ratio - 1) / 2:

@@ -121,7 +121,9 @@ class PortCounters:
         if port is None:
             return
         if payload.module_alarms is not None:
-            self._module(port, signal, payload, [str(one) for one in payload.module_alarms], now)
+            self._module(
+                port, signal, payload, [str(alarm) for alarm in payload.module_alarms], now
+            )
             return
         # Readings that have waited, in a spool or behind an overload, arrive together.
         read_t = observed_t(signal, payload, now)
@@ -322,8 +324,8 @@ class PortCounters:
         when, known = self._medians.get(name, (float("-inf"), 0.0))
         if not is_small and now - when <= MEDIAN_SECONDS:
             return known
-        others = (one for one in islice(ports.values(), COMPARED_MAX) if one is not port)
-        rates = sorted(one.counters.get(name, (0.0, 0.0, 0.0))[2] for one in others)
+        others = (other for other in islice(ports.values(), COMPARED_MAX) if other is not port)
+        rates = sorted(other.counters.get(name, (0.0, 0.0, 0.0))[2] for other in others)
         found = rates[(len(rates) - 1) // 2] if rates else 0.0
         if len(self._medians) < MEASURES_MAX:
             self._medians[name] = (now, found)
@@ -356,18 +358,18 @@ class PortCounters:
             "link.errors",
             Subject(switch=leaf),
             now=now,
-            evidence=tuple(piece for one in ports[:8] for piece in one.evidence[-1:]),
+            evidence=tuple(piece for port in ports[:8] for piece in port.evidence[-1:]),
             reason=reason,
             reason_code="one_leaf",
             culprit="switch",
             response="page",
             lasts=COUNTED_SECONDS,
             details=VoteDetails(
-                replaces=tuple(vote_key("link.errors", one.identity(), "") for one in ports)
+                replaces=tuple(vote_key("link.errors", port.identity(), "") for port in ports)
             ),
         )
-        for one in ports:
-            suspicions.retract_subject("link.errors", one.identity(), now, reason)
+        for leaf_port in ports:
+            suspicions.retract_subject("link.errors", leaf_port.identity(), now, reason)
 
     def _loses(self, port: Port, words: str, seconds: float, now: float) -> None:
         """Note a port that has lost packets in the last `seconds`."""
@@ -384,7 +386,7 @@ class PortCounters:
         if len(self._losing) < TOGETHER_MIN:
             return
         node = self._table.cluster.node
-        watched = Counter(node[one.node].nics.get(one.nic) for one in self._table.ports.values())
+        watched = Counter(node[port.node].nics.get(port.nic) for port in self._table.ports.values())
         del watched[None]
         losing: dict[str, list[Port]] = {}
         for port, (since, until) in self._losing.items():
@@ -451,7 +453,9 @@ def _within_hour(port: Port, name: str, growth: float, now: float) -> float:
 
 def _broken_elsewhere(port: Port) -> float:
     """Return how many packets a second arrive that another link broke, and marked so."""
-    return max((one[2] for name, one in port.counters.items() if "remote" in name), default=0.0)
+    return max(
+        (counter[2] for name, counter in port.counters.items() if "remote" in name), default=0.0
+    )
 
 
 def _lane(port: Port) -> str:
@@ -471,7 +475,7 @@ def _module_name(module: ModuleIdentity | None) -> str:
     """Return vendor, part and serial number as ` (ACME FR4, serial S7)`, or "" if unknown."""
     if module is None:
         return ""
-    name = " ".join(str(one) for one in (module.vendor, module.part) if one)
+    name = " ".join(str(part) for part in (module.vendor, module.part) if part)
     serial = f"serial {module.serial}" if module.serial else ""
     known = ", ".join(filter(None, (name, serial)))
     return f" ({known})" if known else ""

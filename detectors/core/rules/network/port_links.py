@@ -66,13 +66,13 @@ class SwitchEnds:
         leaf, number = signal.switch, str(signal.port)
         node, nic = payload.peer_node, payload.peer_nic
         for port in self._table.of_node(node) if node else self._table.ports.values():
-            mine = (
+            is_match = (
                 (port.node, port.nic) == (node, nic)
                 if node
                 else self._table.cluster.node[port.node].nics.get(port.nic) == leaf
             )
             near = port.down_since is not None and now - port.down_since <= SAME_FLAP_SECONDS
-            if mine and (near or now - port.up_t <= SAME_FLAP_SECONDS):
+            if is_match and (near or now - port.up_t <= SAME_FLAP_SECONDS):
                 if state == "down":
                     self._table.note(
                         port, signal, now, f"the other end, port {number} of {leaf}, went down too"
@@ -217,18 +217,18 @@ class PortLinkRule(Rule):
         )
         ends = dict.fromkeys((reporter, peer))
         ports = [
-            one for end in ends for one in self.table.of_node(end) if device in (None, one.nic)
+            port for end in ends for port in self.table.of_node(end) if device in (None, port.nic)
         ]
         if self.shared.explains_loss(ports, piece, now):
             return
         found = False
         for port in ports:
-            dark = port.down_since is not None or now - port.up_t <= PEER_ERROR_SECONDS
-            if dark and port.evidence:
+            was_down = port.down_since is not None or now - port.up_t <= PEER_ERROR_SECONDS
+            if was_down and port.evidence:
                 port.evidence.append(piece)
                 del port.evidence[EVIDENCE_MAX:]
                 found = True
-            elif dark and device == port.nic and len(port.transport_errors) < EVIDENCE_MAX:
+            elif was_down and device == port.nic and len(port.transport_errors) < EVIDENCE_MAX:
                 port.transport_errors.append(piece)
                 if now - self._stalled.get(signal.job or "", float("-inf")) <= PEER_ERROR_SECONDS:
                     self._not_recovered(port, now)
@@ -242,7 +242,7 @@ class PortLinkRule(Rule):
         for port in self.table.ports.values():
             if port.down_since is not None and state is not None and port.node in state.node_ranks:
                 piece = confirmation(now, "step", Subject(job=job), text)
-                if all(one.kind != "step" for one in port.evidence):
+                if all(piece.kind != "step" for piece in port.evidence):
                     port.evidence.append(piece)
                 self._check_at(now)
             elif (
@@ -295,7 +295,9 @@ class PortLinkRule(Rule):
         piece = confirmation(now, "process_exit", Subject(job=state.name, rank=rank), text)
         for port in ports:
             port.rank_ended = True
-            if len(port.evidence) < EVIDENCE_MAX and all(one.text != text for one in port.evidence):
+            if len(port.evidence) < EVIDENCE_MAX and all(
+                piece.text != text for piece in port.evidence
+            ):
                 port.evidence.append(piece)
         if ports:
             self._check_at(now)
@@ -321,12 +323,12 @@ class PortLinkRule(Rule):
         if now < self._ports_due:
             return
         self._ports_due = float("inf")
-        dark = [port for port in self.table.ports.values() if port.down_since is not None]
-        if not dark:
+        down_ports = [port for port in self.table.ports.values() if port.down_since is not None]
+        if not down_ports:
             return
-        self.shared.check(dark, self.table.ports.values(), now)
+        self.shared.check(down_ports, self.table.ports.values(), now)
         by_node: dict[str, list[Port]] = {}
-        for port in dark:
+        for port in down_ports:
             if port.suspected not in OF_SHARED:
                 by_node.setdefault(port.node, []).append(port)
         cut_off = []
@@ -358,13 +360,13 @@ class PortLinkRule(Rule):
         """Suspect the node if most of its ports are down: its cards, cables or power."""
         first = min(ports, key=lambda port: port.down_since or now)
         assert first.down_since is not None
-        dark = now - first.down_since
+        down_seconds = now - first.down_since
         if now < (judged := first.down_since + self._patience(ports)):
             self._check_at(judged)
             return
         pieces = [piece for port in ports for piece in port.evidence[:2]]
         layers = {piece.layer for port in ports for piece in port.evidence}
-        text = f"{len(ports)} network ports of {node} have been down for {dark:.0f} s"
+        text = f"{len(ports)} network ports of {node} have been down for {down_seconds:.0f} s"
         response = "restart" if len(layers) > 1 else self.thresholds.on_one_layer("restart")
         for port in ports:
             if port.suspected == "nic.down":
@@ -384,7 +386,7 @@ class PortLinkRule(Rule):
     def _alone(self, port: Port, now: float) -> None:
         """Suspect one port that is down; it moves its job only with a second layer of evidence."""
         assert port.down_since is not None
-        dark = now - port.down_since
+        down_seconds = now - port.down_since
         if now < (judged := port.down_since + self._patience([port])):
             self._check_at(judged)
             return
@@ -394,7 +396,7 @@ class PortLinkRule(Rule):
             )
         layers = {piece.layer for piece in port.evidence}
         page_at = port.down_since + self.thresholds.down_port_page_seconds
-        text = f"{port.name} has been down for {dark:.0f} s"
+        text = f"{port.name} has been down for {down_seconds:.0f} s"
         text += f", after {len(port.flaps)} flaps" if len(port.flaps) > 1 else ""
         text += f"; its module reports: {port.module}" if port.module else ""
         if port.broken:
@@ -426,8 +428,8 @@ class PortLinkRule(Rule):
             for piece in port.evidence
             if piece.kind == "collective_error"
         }
-        felt = len(reporters) >= REPORTERS_MIN or any(port.rank_ended for port in ports)
-        return SETTLE_SECONDS if felt else DOWN_SECONDS
+        affects_job = len(reporters) >= REPORTERS_MIN or any(port.rank_ended for port in ports)
+        return SETTLE_SECONDS if affects_job else DOWN_SECONDS
 
     def _up(self, port: Port, signal: Signal, now: float) -> None:
         began = port.down_since or now
@@ -438,7 +440,7 @@ class PortLinkRule(Rule):
         if shared:
             self.shared.up(port, now)
         elif port.suspected == "node":
-            if all(one.down_since is None for one in self.table.of_node(port.node)):
+            if all(other.down_since is None for other in self.table.of_node(port.node)):
                 self.suspicions.retract_subject(
                     "nic.down", Subject(node=port.node), now, "its ports are up again"
                 )

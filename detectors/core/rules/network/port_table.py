@@ -162,7 +162,7 @@ class PortTable:
         before = names.get(alias, alias)
         if before == name or len(names) >= NAMES_MAX:
             return names
-        names.update({one: name for one, known in names.items() if known == before})
+        names.update({alias: name for alias, known in names.items() if known == before})
         names[alias] = names[before] = name
         for number in ("1", "2"):
             port = self.ports.pop((node, before, number), None)
@@ -203,7 +203,7 @@ class PortTable:
     def note(self, port: Port, signal: Signal | None, now: float, text: str) -> None:
         """Keep a signal, or a sentence, as evidence about the port."""
         text = signal.text if signal is not None and signal.text else text
-        if len(port.evidence) < EVIDENCE_MAX and all(one.text != text for one in port.evidence):
+        if len(port.evidence) < EVIDENCE_MAX and all(piece.text != text for piece in port.evidence):
             kind = signal.kind if signal is not None else "port_counters"
             port.evidence.append(
                 Evidence(t=now, kind=kind, subject=port.subject(), effect="confirm", text=text)

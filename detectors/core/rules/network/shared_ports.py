@@ -65,29 +65,29 @@ class SharedPorts:
         for leaf, ports in self._small_leaves(rest) or self._only_leaf(rest):
             self._share("switch", leaf, 1.0, ports, now)
 
-    def _only_leaf(self, dark: list[Port]) -> list[tuple[str, list[Port]]]:
+    def _only_leaf(self, down_ports: list[Port]) -> list[tuple[str, list[Port]]]:
         """Return the leaf at which all ports end that went down together, in one machine's record.
 
         Live, the ports of the other machines on that leaf say whether it is the leaf or the
         machine.
         """
         thresholds = self.suspicions.thresholds
-        if thresholds.sees_nodes or len(dark) < 2 or len(self.cluster.nodes) > 1:
+        if thresholds.sees_nodes or len(down_ports) < 2 or len(self.cluster.nodes) > 1:
             return []
-        leaves = {self.cluster.node[port.node].nics.get(port.nic) for port in dark}
-        times = [port.down_since or 0.0 for port in dark]
+        leaves = {self.cluster.node[port.node].nics.get(port.nic) for port in down_ports}
+        times = [port.down_since or 0.0 for port in down_ports]
         leaf = next(iter(leaves)) if len(leaves) == 1 else None
         together = max(times) - min(times) <= thresholds.ports_together_seconds
-        return [(leaf, dark)] if leaf is not None and together else []
+        return [(leaf, down_ports)] if leaf is not None and together else []
 
-    def _small_leaves(self, dark: list[Port]) -> list[tuple[str, list[Port]]]:
+    def _small_leaves(self, down_ports: list[Port]) -> list[tuple[str, list[Port]]]:
         """Return leaves with two known ports, on two nodes, both of which went down at once.
 
         They are too few for the graph to count. Two cards of two machines do not fail within two
         seconds; and if they did, an operator would look at the leaf first.
         """
         below: dict[str, list[Port]] = {}
-        for port in dark:
+        for port in down_ports:
             if (leaf := self.cluster.node[port.node].nics.get(port.nic)) is not None:
                 below.setdefault(leaf, []).append(port)
         return [
@@ -112,8 +112,8 @@ class SharedPorts:
 
     def _replaced(self, vertex: tuple[str, str], ports: list[Port]) -> list[tuple[str, str]]:
         """Return what was suspected for some of these ports before more of them went down."""
-        mine = set(ports)
-        return [other for other, old in self.fallen.items() if other != vertex and old <= mine]
+        port_set = set(ports)
+        return [other for other, old in self.fallen.items() if other != vertex and old <= port_set]
 
     def _shared_down(
         self,
@@ -173,7 +173,7 @@ class SharedPorts:
     def up(self, port: Port, now: float) -> None:
         """Note that a port is up again; when all are, what they share is as well."""
         for (key, name), ports in list(self.fallen.items()):
-            if port in ports and all(one.down_since is None for one in ports):
+            if port in ports and all(port.down_since is None for port in ports):
                 self.suspicions.retract_subject(
                     _fault(key), Subject.of(key, name), now, "its ports are up again"
                 )
