@@ -125,8 +125,8 @@ def outbox_gone(config: Path | None, as_json: bool) -> int:
     """List targets that are disabled because they answered 410 (Gone). Exits 1 if there are any."""
     disabled = asyncio.run(with_ledger(config, disabled_targets))
     if as_json:
-        for one in disabled:
-            click.echo(json.dumps(asdict(one)))
+        for target in disabled:
+            click.echo(json.dumps(asdict(target)))
     elif disabled:
         print_disabled_targets(disabled)
     else:
@@ -373,10 +373,10 @@ def print_report(report: HeldBackReport) -> None:
     for line in report.would_have:
         target = msgspec.json.decode(line.target, type=TargetView | None) or TargetView()
         subject = msgspec.json.decode(line.subject, type=Subject | None) or Subject()
-        place = target.node or target.job or subject_text(subject)
+        target_name = target.node or target.job or subject_text(subject)
         when = str(line.wall)[5:19].replace("T", " ")
         outcome = "false alarm" if line.ended == "false_alarms" else line.ended
-        cells = (when, line.fault, place, line.action, line.held_back_by, outcome)
+        cells = (when, line.fault, target_name, line.action, line.held_back_by, outcome)
         table.add_row(*(Text(plain(cell)) for cell in cells))
     console.print(table if report.would_have else "No action was held back.")
     counts = report.counts
@@ -576,10 +576,10 @@ def print_rows(rows: list[OutboxRow], filtered: bool) -> None:
 
 def print_disabled_targets(targets: list[DisabledTarget]) -> None:
     """Print a line for each disabled target, with the command that enables it."""
-    for one in targets:
+    for target in targets:
         line = (
-            f"target {one.target} is disabled since {one.since}: it answered {one.reason}."
-            f" Enable it with `{outrider_command('outbox enable', one.target)}`"
+            f"target {target.target} is disabled since {target.since}: it answered {target.reason}."
+            f" Enable it with `{outrider_command('outbox enable', target.target)}`"
         )
         Terminal().print(Text(plain(line)))
 

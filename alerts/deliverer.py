@@ -521,8 +521,8 @@ class Deliverer:
 
     async def _mark_accepted(self, row: OutboxRow, detail: ResultDetail, audit: Audit = ()) -> None:
         """Mark a row as done, or as sent if its effect is still awaited."""
-        mark = self.ledger.mark_sent if row.awaits_effect else self.ledger.mark_done
-        await mark(row.id, detail, audit)
+        mark_row = self.ledger.mark_sent if row.awaits_effect else self.ledger.mark_done
+        await mark_row(row.id, detail, audit)
 
     async def _mark_dead(self, row: OutboxRow, reason: str, code: str) -> None:
         await self.ledger.mark_dead(row.id, reason, ResultDetail(reason_code=code))
@@ -639,10 +639,12 @@ async def scheduler_reports(config: Config, ledger: Ledger) -> AsyncIterator[Non
     from alerts.schedulers.node_reports import readers
     from alerts.schedulers.slurm_suspensions import SuspensionReporter
 
-    watched = [one for one in settings.kubernetes if one.watch_kueue and one.rank_map]
-    work = [*readers(settings, send), *(KueueWatch(one, send).run() for one in watched)]
+    watched = [
+        cluster for cluster in settings.kubernetes if cluster.watch_kueue and cluster.rank_map
+    ]
+    work = [*readers(settings, send), *(KueueWatch(cluster, send).run() for cluster in watched)]
     work += [SuspensionReporter(slurm, ledger, send).run() for slurm in settings.slurm]
-    tasks = [asyncio.ensure_future(one) for one in work]
+    tasks = [asyncio.ensure_future(coroutine) for coroutine in work]
     try:
         yield
     finally:

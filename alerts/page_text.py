@@ -89,12 +89,12 @@ def incident_page(
     over = is_over(incident)
     subject = subject_text(incident.subject)
     summary = entry.summary if entry else "unknown fault"
-    stands = [] if incident.state in ENDED else list(incident.standstills.values())
+    outages = [] if incident.state in ENDED else list(incident.standstills.values())
     # A phone shows the first words only.
     job = f"Job {names['job']}, " if names["job"] and not incident.subject.job else ""
     title = f"{'Over: ' if over else ''}{summary} {job}{subject} [{fault}, {incident.state}]"
     parts = [
-        *(_one_line(full_text(one)) for one in stands),
+        *(_one_line(full_text(outage)) for outage in outages),
         *map(_one_line, _refused_restarts(incident)),
         _one_line(_still_out_of_service(incident)),
         _one_line(f"What happened: {incident.explanation or 'no explanation recorded'}"),
@@ -108,7 +108,7 @@ def incident_page(
     ]
     known = {"site": site, "incident": incident.incident, "fault": fault, **names}
     return Page(
-        title=redactor.text(_one_line(" ".join([*map(headline, stands), title]))),
+        title=redactor.text(_one_line(" ".join([*map(headline, outages), title]))),
         severity=_severity(incident),
         over=over,
         body=_redacted("\n".join(part for part in parts if part), redactor),
@@ -251,8 +251,8 @@ def _names(incident: IncidentView) -> dict[str, str]:
 
 
 def _evidence(incident: IncidentView) -> str:
-    pieces = [one for one in incident.evidence if one.effect == "confirm"]
-    lines = [f"  {one.kind}: {one.text}" for one in pieces[:EVIDENCE_MAX]]
+    pieces = [piece for piece in incident.evidence if piece.effect == "confirm"]
+    lines = [f"  {piece.kind}: {piece.text}" for piece in pieces[:EVIDENCE_MAX]]
     if len(pieces) > EVIDENCE_MAX:
         lines.append(f"  .. and {len(pieces) - EVIDENCE_MAX} more")
     return "\n".join(["Evidence:", *map(_one_line, lines)]) if lines else ""
@@ -336,4 +336,4 @@ def _warnings(incident: IncidentView) -> str:
 
 def _one_line(text: str) -> str:
     """Return a line without breaks and control characters: users choose the names in it."""
-    return "".join(one if one.isprintable() else " " for one in text)
+    return "".join(char if char.isprintable() else " " for char in text)

@@ -57,7 +57,9 @@ def make_senders(
 
         schedulers = [sender.scheduler for sender in scheduler_senders]
         apis = (
-            KubeApi(one) for one in settings.kubernetes if one.name == settings.repair.nvsentinel
+            KubeApi(cluster)
+            for cluster in settings.kubernetes
+            if cluster.name == settings.repair.nvsentinel
         )
         senders.append(
             RepairSender(

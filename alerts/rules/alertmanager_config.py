@@ -76,12 +76,12 @@ def _problems(site: str, settings: AlertsConfig) -> Iterator[tuple[str, str]]:
     }
     urls = {"alerts.deadman": settings.deadman}
     names: set[str] = set()
-    for index, one in enumerate(settings.receivers):
+    for index, receiver in enumerate(settings.receivers):
         key = f"alerts.receivers[{index}]"
-        urls[f"{key}.webhook_url"] = one.webhook_url
-        if one.name in names:
-            yield f"{key}.name", f"{one.name!r} is the name of another receiver"
-        names.add(one.name)
+        urls[f"{key}.webhook_url"] = receiver.webhook_url
+        if receiver.name in names:
+            yield f"{key}.name", f"{receiver.name!r} is the name of another receiver"
+        names.add(receiver.name)
     for key, text in texts.items():
         if "{{" in text:
             yield key, "must not contain {{, which begins a template in the rules of Prometheus"
@@ -96,7 +96,7 @@ def configuration(settings: AlertsConfig) -> JsonObject:
     if settings.deadman:
         hook = {"url": settings.deadman, "send_resolved": False}
         receivers.append({"name": DEADMAN, "webhook_configs": [hook]})
-    receivers += [_receiver(one) for one in settings.receivers]
+    receivers += [_receiver(receiver) for receiver in settings.receivers]
     made = {"route": _route(settings), "inhibit_rules": inhibitions(), "receivers": receivers}
     common = _global(settings)
     return {"global": common, **made} if common else made
@@ -108,9 +108,9 @@ def missing_settings(settings: AlertsConfig) -> list[str]:
     found = []
     if not settings.receivers:
         found.append(f"No one is notified: add [[alerts.receivers]] with a name and {address}.")
-    for one in settings.receivers:
-        if len(_receiver(one)) == 1:
-            found.append(f"Receiver {one.name!r} has no address: give it {address}.")
+    for receiver in settings.receivers:
+        if len(_receiver(receiver)) == 1:
+            found.append(f"Receiver {receiver.name!r} has no address: give it {address}.")
     if _mails(settings) and "smtp_smarthost" not in settings.alertmanager_global:
         found.append(
             "Mail goes through localhost:25. If that is wrong, set smtp_smarthost and smtp_from in"
@@ -120,7 +120,7 @@ def missing_settings(settings: AlertsConfig) -> list[str]:
 
 
 def _mails(settings: AlertsConfig) -> bool:
-    return any(one.email for one in settings.receivers)
+    return any(receiver.email for receiver in settings.receivers)
 
 
 def _global(settings: AlertsConfig) -> JsonObject:
@@ -146,11 +146,11 @@ def _route(settings: AlertsConfig) -> JsonObject:
     if settings.silent_jobs:
         pattern = "|".join(_pattern(job) for job in settings.silent_jobs)
         routes.append({"matchers": [_matches("job", pattern), 'level="job"'], "receiver": NOBODY})
-    for one in settings.receivers:
-        matchers = [f'severity=~"{"|".join(one.severities)}"']
-        if one.owners:
-            matchers.append(_matches("owner", "|".join(map(re.escape, one.owners))))
-        routes.append({"matchers": matchers, "receiver": one.name, "continue": True})
+    for receiver in settings.receivers:
+        matchers = [f'severity=~"{"|".join(receiver.severities)}"']
+        if receiver.owners:
+            matchers.append(_matches("owner", "|".join(map(re.escape, receiver.owners))))
+        routes.append({"matchers": matchers, "receiver": receiver.name, "continue": True})
     # Last, so that receivers may still subscribe to severity "info".
     routes.append({"matchers": ['severity=~"info|none"'], "receiver": NOBODY})
     return {
@@ -188,7 +188,7 @@ def _causes() -> list[JsonObject]:
     """
     lower_levels = 'level=~"node|gpu|job"'
     # The cause does not say that a job stands.
-    not_standing = ['standing=""', 'fault!="job.standing"']
+    not_outage = ['standing=""', 'fault!="job.standing"']
     return [
         # An alert that Outrider posted inhibits the rule's alert about the same incident. Without
         # the condition on `fault`, a test alert would inhibit every alert about Outrider itself.
@@ -205,17 +205,17 @@ def _causes() -> list[JsonObject]:
         # Switch > node > GPU and port > job.
         {
             "source_matchers": ['level="switch"', 'switch=~".+"'],
-            "target_matchers": [lower_levels, *not_standing],
+            "target_matchers": [lower_levels, *not_outage],
             "equal": ["cluster", "switch"],
         },
         {
             "source_matchers": ['level="node"', 'node=~".+"'],
-            "target_matchers": ['level="gpu"', *not_standing],
+            "target_matchers": ['level="gpu"', *not_outage],
             "equal": ["cluster", "node"],
         },
         {
             "source_matchers": ['level=~"switch|node|gpu"', 'job=~".+"'],
-            "target_matchers": ['level="job"', *not_standing],
+            "target_matchers": ['level="job"', *not_outage],
             "equal": ["cluster", "job"],
         },
         # `monitor.blind` includes the other alerts about monitoring, unless it is about a store.
@@ -266,19 +266,23 @@ _SLACK_TEXT: Final = (
 )
 
 
-def _receiver(one: Receiver) -> JsonObject:
-    made: JsonObject = {"name": one.name}
-    if one.webhook_url:
-        made["webhook_configs"] = [{"url": one.webhook_url, "send_resolved": True}]
-    if one.pagerduty_key_file:
-        key = {"routing_key_file": one.pagerduty_key_file, "send_resolved": True}
+def _receiver(receiver: Receiver) -> JsonObject:
+    made: JsonObject = {"name": receiver.name}
+    if receiver.webhook_url:
+        made["webhook_configs"] = [{"url": receiver.webhook_url, "send_resolved": True}]
+    if receiver.pagerduty_key_file:
+        key = {"routing_key_file": receiver.pagerduty_key_file, "send_resolved": True}
         made["pagerduty_configs"] = [key | {"description": _title()}]
-    if one.slack_url_file:
-        slack = {"api_url_file": one.slack_url_file, "channel": one.channel, "send_resolved": True}
+    if receiver.slack_url_file:
+        slack = {
+            "api_url_file": receiver.slack_url_file,
+            "channel": receiver.channel,
+            "send_resolved": True,
+        }
         title = _title(_FOR_SLACK)
         # By default the text is in `mrkdwn_in` too, where `*`, `_` and backticks are markup.
         texts = {"title": title, "fallback": title, "text": _SLACK_TEXT, "mrkdwn_in": ["pretext"]}
         made["slack_configs"] = [slack | texts]
-    if one.email:
-        made["email_configs"] = [{"to": one.email, "send_resolved": True}]
+    if receiver.email:
+        made["email_configs"] = [{"to": receiver.email, "send_resolved": True}]
     return made

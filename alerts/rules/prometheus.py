@@ -68,8 +68,8 @@ def fault_expression(key: str) -> str:
     One that is only shown does not count, unless its class is `info`, which wakes nobody.
     """
     labels = ", ".join(SUBJECT_LABELS)
-    loud = "" if FAULTS[key].severity == "info" else f',response!~"{"|".join(QUIET)}"'
-    return f'max by ({labels}) (outrider_incident_open{{fault="{key}"{loud}}}) > 0'
+    not_quiet = "" if FAULTS[key].severity == "info" else f',response!~"{"|".join(QUIET)}"'
+    return f'max by ({labels}) (outrider_incident_open{{fault="{key}"{not_quiet}}}) > 0'
 
 
 def of_site(expression: str, site: str) -> str:
@@ -80,7 +80,7 @@ def of_site(expression: str, site: str) -> str:
     if site == SiteSection().name:
         return expression
     matcher = f"site=~{one_of((site, ''))}"
-    return _METRIC.sub(lambda one: f"{one[1]}{{{matcher}{',' if one[2] else '}'}", expression)
+    return _METRIC.sub(lambda match: f"{match[1]}{{{matcher}{',' if match[2] else '}'}", expression)
 
 
 def runbook_url(fault: str, settings: AlertsConfig) -> str:
@@ -443,7 +443,9 @@ def _certificates(site: str, settings: AlertsConfig) -> JsonObject:
         {
             "eval_time": when,
             "alertname": name,
-            "exp_alerts": [_certificate_alert(name, one, site, settings) for one in listeners],
+            "exp_alerts": [
+                _certificate_alert(name, listener, site, settings) for listener in listeners
+            ],
         }
         for when, expected in firing.items()
         for name, listeners in expected.items()
@@ -458,10 +460,13 @@ def _certificates(site: str, settings: AlertsConfig) -> JsonObject:
 
 def _certificate_alert(name: str, listener: str, site: str, settings: AlertsConfig) -> JsonObject:
     rule = self_rule(*next(entry for entry in SELF if entry[0] == name), site, settings)
-    place = {"listener": listener}
+    listener_labels = {"listener": listener}
     if listener != "agent":  # agents are aggregated
-        place["instance"] = "i"
-    return {"exp_labels": {**rule["labels"], **place}, "exp_annotations": rule["annotations"]}
+        listener_labels["instance"] = "i"
+    return {
+        "exp_labels": {**rule["labels"], **listener_labels},
+        "exp_annotations": rule["annotations"],
+    }
 
 
 def _watchdog(site: str, settings: AlertsConfig) -> JsonObject:

@@ -82,15 +82,15 @@ class KubeApi:
         """Yield the objects of each page of a list, with its resource version."""
         listing = Listing(query)
         while listing.query is not None:
-            page = await self._request("GET", path, query=listing.query)
+            chunk = await self._request("GET", path, query=listing.query)
             with _strange_answers(path):
-                items = listing.read(page)
+                items = listing.read(chunk)
             yield items, listing.version
 
     async def list(self, path: str, **query: str) -> tuple[list[JsonObject], str]:
         """Return all objects, and the resource version to watch from."""
-        pages = [page async for page in self.pages(path, **query)]
-        return [item for items, _ in pages for item in items], pages[-1][1]
+        chunks = [chunk async for chunk in self.pages(path, **query)]
+        return [item for items, _ in chunks for item in items], chunks[-1][1]
 
     async def change(
         self, path: str, make_patch: Callable[[JsonObject], JsonObject | None]

@@ -111,7 +111,9 @@ class Owners:
         owners: list[Owner] = []
         for _ in range(OWNERS_MAX):
             references = item["metadata"].get("ownerReferences") or ()
-            reference = next((one for one in references if one.get("controller")), None)
+            reference = next(
+                (reference for reference in references if reference.get("controller")), None
+            )
             if reference is None:
                 break
             api_version = reference["apiVersion"]
@@ -154,7 +156,9 @@ class Owners:
             found = await self._api.get(base + api_version)
             resources = found.get("resources") or ()
             self._plurals[api_version] = {
-                one["kind"]: one["name"] for one in resources if "/" not in one["name"]
+                resource["kind"]: resource["name"]
+                for resource in resources
+                if "/" not in resource["name"]
             }
         plural = self._plurals[api_version].get(kind)
         if plural is None:

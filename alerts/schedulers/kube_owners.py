@@ -63,8 +63,8 @@ def _ignores_evictions(owner: Owner) -> bool:
     for rule in policy.get("rules", ()) if owner.group_kind == JOB else ():
         if rule.get("action") != "Ignore":
             return False  # it may match the exit status of an evicted pod
-        for one in rule.get("onPodConditions") or ():
-            if (one.get("type"), one.get("status", "True")) == ("DisruptionTarget", "True"):
+        for pattern in rule.get("onPodConditions") or ():
+            if (pattern.get("type"), pattern.get("status", "True")) == ("DisruptionTarget", "True"):
                 return True
     return False
 
@@ -84,11 +84,11 @@ def is_suspended(body: JsonObject) -> bool:
 def why_ended(body: JsonObject) -> tuple[bool, str] | None:
     """Return whether a job has failed, and its controller's words; None: it has not ended."""
     status = body.get("status") or {}
-    for one in status.get("conditions") or ():
-        kind = one.get("type")
+    for condition in status.get("conditions") or ():
+        kind = condition.get("type")
         ended = ("Failed", "FailureTarget", "Complete", "Completed", "Succeeded")
-        if kind in ended and one.get("status") == "True":
-            return kind.startswith("Fail"), _words(one) or kind
+        if kind in ended and condition.get("status") == "True":
+            return kind.startswith("Fail"), _words(condition) or kind
     state = status.get("state") or {}  # Volcano's
     if state.get("phase") in ("Failed", "Aborted", "Terminated", "Completed"):
         return state["phase"] != "Completed", _words(state) or state["phase"]
@@ -102,7 +102,9 @@ def why_waiting(pod: JsonObject) -> str:
         return ""
     if not pod["spec"].get("nodeName"):
         conditions = status.get("conditions") or ()
-        scheduled = (_words(one) for one in conditions if one.get("type") == "PodScheduled")
+        scheduled = (
+            _words(condition) for condition in conditions if condition.get("type") == "PodScheduled"
+        )
         return next(scheduled, "") or "it has no node"
     for kind in ("initContainerStatuses", "containerStatuses"):
         for container in status.get(kind) or ():
@@ -115,8 +117,10 @@ def why_waiting(pod: JsonObject) -> str:
 def why_not_admitted(workload: JsonObject) -> str:
     """Return why Kueue keeps a job in its queue; empty: it does not say."""
     conditions = (workload.get("status") or {}).get("conditions") or ()
-    waiting = (one for one in conditions if one.get("status") == "False")
-    return next((_words(one) for one in waiting if one.get("type") == "QuotaReserved"), "")
+    waiting = (condition for condition in conditions if condition.get("status") == "False")
+    return next(
+        (_words(condition) for condition in waiting if condition.get("type") == "QuotaReserved"), ""
+    )
 
 
 def _words(condition: JsonObject) -> str:

@@ -86,7 +86,7 @@ class JobPods:
         async def are_deleted() -> bool:
             found = await self.list_all(stuck[0]["metadata"]["namespace"], job)
             metadata = (pod["metadata"] for pod in found)
-            return all(one.get("deletionTimestamp") for one in metadata if one["uid"] in uids)
+            return all(meta.get("deletionTimestamp") for meta in metadata if meta["uid"] in uids)
 
         if stuck and not await _until(are_deleted, POD_END_SECONDS):
             reason = f"the job's controller did not end its pods within {POD_END_SECONDS:g} s"
@@ -148,7 +148,8 @@ class JobPods:
             return []
         version = served.rpartition("/")[2]
         return [
-            Owner(group, version, kind, f"{path}/{one['metadata']['name']}", one) for one in items
+            Owner(group, version, kind, f"{path}/{item['metadata']['name']}", item)
+            for item in items
         ]
 
     async def watch_start(

@@ -274,15 +274,15 @@ class KubernetesScheduler:
                     unchanged[:] = [Done(status="already", note=note)]
                 return None
             taint = {"key": TAINT, "value": (order.fault or "unknown")[:63], "effect": effect}
-            marks = {
+            new_annotations = {
                 FENCE: str(order.fence),
                 INCIDENT: str(order.incident),
                 REASON: reason_text(order),
             }
             if FENCE not in annotations and node["spec"].get("unschedulable"):
-                marks[CORDONED] = "true"
+                new_annotations[CORDONED] = "true"
             spec = {"unschedulable": True, "taints": [*_other_taints(node), taint]}
-            return {"metadata": {"annotations": marks}, "spec": spec}
+            return {"metadata": {"annotations": new_annotations}, "spec": spec}
 
         if await self._change_node(name, make_patch) is None:
             return unchanged[0]
@@ -397,10 +397,12 @@ class KubernetesScheduler:
                 raise SchedulerError(reason, "not_supported", again=False)
             return chain, await self._kueue.find_by_owner(chain)
         found = [await self._kueue.find_by_job(name, job) for name in without_pods]
-        workloads = [one for one in found if one is not None]
-        workloads = [one for one in workloads if workload_state(one.body).held] or workloads
+        workloads = [owner for owner in found if owner is not None]
+        workloads = [
+            workload for workload in workloads if workload_state(workload.body).held
+        ] or workloads
         if len(workloads) > 1:
-            raise _ambiguous(job, [one.namespace for one in workloads])
+            raise _ambiguous(job, [workload.namespace for workload in workloads])
         workload = next(iter(workloads), None)
         chain = await self._owners.chain(workload.body) if workload is not None else []
         return (chain, workload) if chain else await self._find_without_pods(order, without_pods)
@@ -414,13 +416,13 @@ class KubernetesScheduler:
             one for name in namespaces if (one := await self._job_pods.find_suspended(name, job))
         ]
         if len(found) > 1:
-            raise _ambiguous(job, [one.namespace for one in found])
+            raise _ambiguous(job, [owner.namespace for owner in found])
         if found:
             return found, None
         placed = set(nodes_before(order))
         for namespace in namespaces:
             pods = await self._job_pods.list_all(namespace, job)
-            pod = next((one for one in pods if one["spec"].get("nodeName") in placed), None)
+            pod = next((pod for pod in pods if pod["spec"].get("nodeName") in placed), None)
             chain = await self._owners.chain(pod) if pod else []
             if chain and why_ended(chain[-1].body) is not None:
                 return chain, None
@@ -504,7 +506,7 @@ class KubernetesScheduler:
                 return None
             ending = EndingAttempt(max(order.attempt or 0, attempt + 1), newest, count)
             result[:] = [ending]
-            marks = {
+            new_annotations = {
                 FENCE: str(order.fence),
                 INCIDENT: str(order.incident),
                 STAGE: "ending",
@@ -512,7 +514,7 @@ class KubernetesScheduler:
                 PODS: str(count),
                 ATTEMPT: str(ending.attempt),
             }
-            return {"metadata": {"annotations": marks}}
+            return {"metadata": {"annotations": new_annotations}}
 
         await self._api.change(owner.path, make_patch)
         return result[0]
@@ -568,7 +570,7 @@ class KubernetesScheduler:
 def _node_state(node: JsonObject) -> NodeState:
     annotations = node["metadata"].get("annotations") or {}
     conditions = (node.get("status") or {}).get("conditions") or ()
-    ready = [one for one in conditions if one.get("type") == "Ready"]
+    ready = [condition for condition in conditions if condition.get("type") == "Ready"]
     return NodeState(
         node=node["metadata"]["name"],
         in_service=not node["spec"].get("unschedulable", False),

@@ -79,7 +79,7 @@ class WorkloadState:
 def workload_state(workload: JsonObject) -> WorkloadState:
     """Return the state of a Workload from its conditions (pure)."""
     listed = (workload.get("status") or {}).get("conditions") or ()
-    conditions = {one["type"]: one for one in listed}
+    conditions = {condition["type"]: condition for condition in listed}
 
     def is_true(name: str) -> bool:
         return bool(conditions.get(name, {}).get("status") == "True")
@@ -136,7 +136,7 @@ class Kueue:
             items, _ = await self._api.list(folder, labelSelector=f"{JOB_UID}={owner.uid}")
             for item in items:
                 references = item["metadata"].get("ownerReferences") or ()
-                uids = {one.get("uid") for one in references}
+                uids = {reference.get("uid") for reference in references}
                 if owner.uid in uids and not workload_state(item).finished:
                     return workload_owner(folder, item)
         if any(QUEUE in (owner.body["metadata"].get("labels") or {}) for owner in chain):

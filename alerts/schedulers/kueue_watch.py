@@ -170,8 +170,8 @@ class KueueWatch:
             if annotations.get(REPORTED) == state.evicted_at:
                 return None
             newest = max(attempt, read_number(annotations, ATTEMPT, 0))
-            marks = {REPORTED: state.evicted_at, ATTEMPT: str(newest)}
-            return {"metadata": {"annotations": marks}}
+            new_annotations = {REPORTED: state.evicted_at, ATTEMPT: str(newest)}
+            return {"metadata": {"annotations": new_annotations}}
 
         with suppress(Missing):
             await self._api.change(owner.path, make_patch)

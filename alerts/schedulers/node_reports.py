@@ -164,7 +164,9 @@ def readers(settings: AlertsConfig, send: Report) -> list[Awaitable[None]]:
     """Return the endless reading of each configured scheduler."""
     if not settings.node_reports_seconds:
         return []
-    found = [ReportReader(one.name, partial(read_slurm, one), send) for one in settings.slurm]
-    for one in settings.kubernetes:
-        found.append(ReportReader(one.name, partial(read_kubernetes, one), send))
+    found = [
+        ReportReader(cluster.name, partial(read_slurm, cluster), send) for cluster in settings.slurm
+    ]
+    for kube_cluster in settings.kubernetes:
+        found.append(ReportReader(kube_cluster.name, partial(read_kubernetes, kube_cluster), send))
     return [reader.run(settings.node_reports_seconds) for reader in found]

@@ -197,7 +197,7 @@ def read_map(folder: Path, job: str) -> RankMap | None:
         raise SchedulerError(reason, "unreadable", again=True) from None
     except UNREADABLE as error:
         raise DamagedError(path, error) from None
-    in_order = all(one.slot == slot and one.node for slot, one in enumerate(ranks.ranks))
+    in_order = all(entry.slot == slot and entry.node for slot, entry in enumerate(ranks.ranks))
     if ranks.job != job or not ranks.ranks or not in_order:
         raise DamagedError(path, f"it is not a rank map of {job}")
     return ranks

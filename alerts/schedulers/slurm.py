@@ -243,8 +243,8 @@ class SlurmScheduler:
             nodes = _placed_on(nodes, placed)
             if nodes:
                 write_map(self._folder, make_map(name, attempt, order.fence, nodes, launch))
-        place = ",".join(nodes) or "nodes that Slurm chooses"
-        note = f"job {job.job_id} starts attempt {attempt} on {place}{problem}"
+        placement = ",".join(nodes) or "nodes that Slurm chooses"
+        note = f"job {job.job_id} starts attempt {attempt} on {placement}{problem}"
         return Done(
             status="done", note=note, detail=ResultDetail(attempt=attempt, nodes=tuple(nodes))
         )
@@ -339,7 +339,9 @@ class SlurmScheduler:
             raise SchedulerError(reason, "no_such_node", again=False)
         states = [_node_state(node) for node in nodes if job.partition in node.partitions]
         taken = {node.name for node in nodes if node.states & _TAKEN} | _excluded_by_user(job)
-        free = sorted({one.node for one in states if one.in_service and not one.busy} - taken)
+        free = sorted(
+            {state.node for state in states if state.in_service and not state.busy} - taken
+        )
         free.sort(key=order.suspects().__contains__)
         slots = replace_nodes(slots, order.replace, free)
         # An administrator may have drained a node meanwhile: pinned to it, the job would wait.
@@ -415,13 +417,13 @@ class SlurmScheduler:
             SchedulerError: they did not end in time; the next attempt continues from here.
         """
         waited = 0.0
-        set_down = False
+        was_set_down = False
         while "COMPLETING" in job.states or not job.states & {"PENDING", *ENDED, *FAILED}:
             if waited >= self._target.settle_seconds:
                 reason = f"job {job.job_id} is still {'+'.join(sorted(job.states))}"
                 raise SchedulerError(reason, "busy", again=True)
-            if waited >= STEPS_END_SECONDS and not set_down:
-                set_down = True
+            if waited >= STEPS_END_SECONDS and not was_set_down:
+                was_set_down = True
                 reason = f"Reason={reason_text(order)}"
                 for name in sorted(order.faulty_nodes()):
                     await self._api.update(f"NodeName={name}", "State=DOWN", reason)

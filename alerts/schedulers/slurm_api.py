@@ -329,8 +329,8 @@ def read_records(text: str, key: str, program: str) -> list[JsonObject]:
     try:
         answer = json.loads(text)
         errors = [
-            str(one.get("error") or one.get("description") or one)
-            for one in answer.get("errors") or ()
+            str(error.get("error") or error.get("description") or error)
+            for error in answer.get("errors") or ()
         ]
         records = answer.get(key)
     except (ValueError, AttributeError, RecursionError):
@@ -497,7 +497,9 @@ def choose_job(jobs: list[SlurmJob], nodes: set[str]) -> SlurmJob:
 def _job_among(records: list[JsonObject], job_id: int) -> SlurmJob:
     """Return a job from the answer about its number, which may list a whole array."""
     # A line break in a user's text can forge any record but the first.
-    records = [one for one in records if one.get("array_job_id") == records[0].get("array_job_id")]
+    records = [
+        record for record in records if record.get("array_job_id") == records[0].get("array_job_id")
+    ]
     own = [record for record in records if _number(record.get("job_id")) == job_id]
     return parse_job(_first(own or records, f"there is no job {job_id}", "no_such_job"))
 

@@ -192,10 +192,10 @@ class AlertmanagerSender:
         expire.
         """
         ended = [
-            {"labels": one.labels, "startsAt": one.starts, "endsAt": _rfc3339(now_wall)}
-            for one in await self._active_alerts()
-            if "fault" in one.labels  # a test alert is about no incident
-            and await self._ledger.incident(one.labels.get("incident", "")) is None
+            {"labels": alert.labels, "startsAt": alert.starts, "endsAt": _rfc3339(now_wall)}
+            for alert in await self._active_alerts()
+            if "fault" in alert.labels  # a test alert is about no incident
+            and await self._ledger.incident(alert.labels.get("incident", "")) is None
         ]
         if ended:
             log.info("alerts_ended", target=self.name, unknown_incidents=len(ended))
@@ -210,7 +210,7 @@ class AlertmanagerSender:
             try:
                 async with self._session.get(
                     f"{url.rstrip('/')}/api/v2/alerts",
-                    params=[("filter", one) for one in matchers],
+                    params=[("filter", matcher) for matcher in matchers],
                     headers=headers,
                     allow_redirects=False,
                     timeout=aiohttp.ClientTimeout(total=self._target.timeout_seconds),

@@ -104,7 +104,7 @@ class NotifySender:
 
         try:
             async with asyncio.timeout(self._target.timeout_seconds):
-                sends = (send(*one) for one in enumerate(self._addresses, 1))
+                sends = (send(*numbered) for numbered in enumerate(self._addresses, 1))
                 refusals = list(filter(None, await asyncio.gather(*sends)))
         except TimeoutError:
             return no_answer(self._target.timeout_seconds)

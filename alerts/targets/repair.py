@@ -116,8 +116,10 @@ class RepairSender:
         """Wait until no work and no operator holds the node. Return False if it is in service."""
         while True:
             rows = await self._ledger.list_rows(incident=row.incident)
-            states = [state for one in self._schedulers if (state := await one.node(node))]
-            released = any(one.action == "release" and one.fence > row.fence for one in rows)
+            states = [
+                state for scheduler in self._schedulers if (state := await scheduler.node(node))
+            ]
+            released = any(other.action == "release" and other.fence > row.fence for other in rows)
             if released or any(state.in_service for state in states):
                 return False
             if other := next((state for state in states if not state.ours), None):
@@ -162,7 +164,10 @@ class RepairSender:
         end = time.monotonic() + self._target.timeout_seconds
         while True:
             status = (await api.get(f"{folder}/{name}")).get("status") or {}
-            conditions = {one["type"]: one["status"] for one in status.get("conditions") or ()}
+            conditions = {
+                condition["type"]: condition["status"]
+                for condition in status.get("conditions") or ()
+            }
             if status.get("phase") == "Succeeded" or conditions.get("NodeReady") == "True":
                 return
             if status.get("completionTime") or time.monotonic() >= end:
@@ -170,7 +175,7 @@ class RepairSender:
             await asyncio.sleep(self._target.poll_seconds)
 
     async def _controls(self) -> set[tuple[str, str]]:
-        return {(one.kind, one.key) for one in await self._ledger.controls(_NO_JOBS)}
+        return {(control.kind, control.key) for control in await self._ledger.controls(_NO_JOBS)}
 
     async def _mark(self, row: OutboxRow, seconds: float) -> None:
         body = encode_body(Origin(who=self.name))
