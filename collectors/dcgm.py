@@ -89,8 +89,8 @@ def parse_page(text: str, reader: ExpositionReader) -> tuple[dict[str, GpuPage],
         labels = gpu_labels(sample.labels)
         key = labels.uuid or (str(labels.gpu) if labels.gpu is not None else "")
         if key:
-            page = gpus.setdefault(key, GpuPage(labels))
-            page.values.setdefault(measure, {})[part] = sample.value * factor
+            scraped = gpus.setdefault(key, GpuPage(labels))
+            scraped.values.setdefault(measure, {})[part] = sample.value * factor
     return gpus, series, bad
 
 
@@ -129,26 +129,26 @@ class Dcgm(Collector):
             raise CollectorError(f"{url}: {series} series and {bad} invalid lines")
         signals = self._xid_signals(gpus, now)
         if not self._inventory.all():  # otherwise NVML reports the same values, more recent
-            for key, page in gpus.items():
-                signals += self._gpu_signals(key, page, now)
+            for key, scraped in gpus.items():
+                signals += self._gpu_signals(key, scraped, now)
         samples = [
             MetricSample("outrider_dcgm_gpus", float(len(gpus))),
             MetricSample("outrider_dcgm_series", float(series)),
         ]
         return Readings(signals=signals, samples=samples)
 
-    def _subject(self, page: GpuPage) -> GpuNames:
-        known = self._inventory.by_uuid(page.labels.uuid)
-        pci = normalize_pci(page.labels.pci) if page.labels.pci else known and known.pci
-        return {"gpu": page.labels.gpu, "uuid": page.labels.uuid, "pci": pci or None}
+    def _subject(self, scraped: GpuPage) -> GpuNames:
+        known = self._inventory.by_uuid(scraped.labels.uuid)
+        pci = normalize_pci(scraped.labels.pci) if scraped.labels.pci else known and known.pci
+        return {"gpu": scraped.labels.gpu, "uuid": scraped.labels.uuid, "pci": pci or None}
 
     def _xid_signals(self, gpus: dict[str, GpuPage], now: float) -> list[Signal]:
         signals = []
         before = self._xids
         self._xids = {}
-        for key, page in gpus.items():
-            last = page.total("xid_last") or 0.0
-            counts = page.values.get("xid_count", {})
+        for key, scraped in gpus.items():
+            last = scraped.total("xid_last") or 0.0
+            counts = scraped.values.get("xid_count", {})
             self._xids[key] = (last, counts)
             if before is None or key not in before:
                 continue
@@ -163,26 +163,26 @@ class Dcgm(Collector):
                 codes.add(str(int(last)))
             data = {"boot": self.context.boot, "by": "exporter"}
             signals += [
-                self.signal(now, "xid", int(code), data=data, **self._subject(page))
+                self.signal(now, "xid", int(code), data=data, **self._subject(scraped))
                 for code in sorted(codes, key=int)
             ]
         return signals
 
-    def _gpu_signals(self, key: str, page: GpuPage, now: float) -> list[Signal]:
-        subject = self._subject(page)
+    def _gpu_signals(self, key: str, scraped: GpuPage, now: float) -> list[Signal]:
+        subject = self._subject(scraped)
         state: SignalData = {
-            name: total for name in _STATE if (total := page.total(name)) is not None
+            name: total for name in _STATE if (total := scraped.total(name)) is not None
         }
         if masks := [
-            int(one) for one in page.values.get("throttle", {}).values() if math.isfinite(one)
+            int(mask) for mask in scraped.values.get("throttle", {}).values() if math.isfinite(mask)
         ]:
             state["throttle"] = [
-                name for bit, name in REASONS.items() if any(one & bit for one in masks)
+                name for bit, name in REASONS.items() if any(mask & bit for mask in masks)
             ]
         signals = [self.signal(now, "gpu_state", data=state, **subject)] if state else []
         groups: dict[str, dict[str, float]] = {}
         for measure, (kind, name) in _KINDS.items():
-            if (total := page.total(measure)) is not None:
+            if (total := scraped.total(measure)) is not None:
                 groups.setdefault(kind, {})[name] = int(total)
         for kind_and_scope, values in groups.items():
             if self._changes.is_due((key, kind_and_scope), values, now):

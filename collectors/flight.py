@@ -131,24 +131,29 @@ class Flight(Collector):
             else rank_variables(section.proc_root, rank, (DUMP_PIPE, *DUMP_FILES))
             for rank in self._update.ranks
         }
-        places: dict[str, tuple[int, LocalRank | None]] = {}
+        rank_by_path: dict[str, tuple[int, LocalRank | None]] = {}
         for rank, variables in self._variables.items():
             if prefix := next((variables[name] for name in DUMP_FILES if name in variables), ""):
-                places[rank_path(section.proc_root, rank, f"{prefix}{rank.rank}")] = rank.rank, rank
-        unplaced = {one.rank for one in self._variables} - {rank for rank, _ in places.values()}
+                rank_by_path[rank_path(section.proc_root, rank, f"{prefix}{rank.rank}")] = (
+                    rank.rank,
+                    rank,
+                )
+        without_path = {process.rank for process in self._variables} - {
+            rank for rank, _ in rank_by_path.values()
+        }
         takes_all = not self._variables and bool(section.train_job)
         names = (
             list_folder(section.flight_dir)
-            if section.flight_dir and (unplaced or takes_all)
+            if section.flight_dir and (without_path or takes_all)
             else []
         )
         for name in names:
-            if (match := _RANK.search(name)) and (takes_all or int(match[1]) in unplaced):
-                places[f"{section.flight_dir}/{name}"] = int(match[1]), None
-        watched = {one.rank for one in known if one in self._variables}
+            if (match := _RANK.search(name)) and (takes_all or int(match[1]) in without_path):
+                rank_by_path[f"{section.flight_dir}/{name}"] = int(match[1]), None
+        watched = {process.rank for process in known if process in self._variables}
         was_taking_all = takes_all and not known and self._checked_t is not None
         files = {}
-        for path, (number, owner) in places.items():
+        for path, (number, owner) in rank_by_path.items():
             is_new = was_taking_all or number in watched
             files[path] = self._files.get(path) or _DumpFile(
                 number, owner, None if is_new else _version(path), self._checked_t or 0.0
@@ -192,7 +197,9 @@ class Flight(Collector):
     def _dump_signal(
         self, dump: RankDump, owner: LocalRank | None, made_t: float, now: float
     ) -> Signal:
-        local = owner or next((one for one in self._variables if one.rank == dump.rank), None)
+        local = owner or next(
+            (process for process in self._variables if process.rank == dump.rank), None
+        )
         data = msgspec.to_builtins(summarize(dump))
         data["observed_s"] = made_t
         if local is not None:

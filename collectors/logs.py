@@ -235,10 +235,10 @@ class OwnLogFiles:
         for (job, rank), attempt in attempts.items():
             searched_t, _ = self._found.get((job, rank, attempt), (-math.inf, []))
             if now - searched_t >= OWN_FILES_SECONDS:
-                found = [path for one in self._patterns for path in one.files_of(job, rank)]
+                found = [path for pattern in self._patterns for path in pattern.files_of(job, rank)]
                 self._found[job, rank, attempt] = (now, found)
         oldest_t = now - 2 * OWN_FILES_SECONDS
-        self._found = {key: one for key, one in self._found.items() if one[0] > oldest_t}
+        self._found = {key: entry for key, entry in self._found.items() if entry[0] > oldest_t}
         for _, found in self._found.values():
             yield from found
 
@@ -254,16 +254,16 @@ def parse_json_step(line: str) -> tuple[int, dict[str, float]] | None:
     if not isinstance(record, dict):
         return None
     step = next((value for key in _STEP_KEYS if _is_number(value := record.get(key))), None)
-    figures = {}
+    metrics = {}
     for name, keys in _FIGURES.items():
         values = (as_figure(record.get(key)) for key in keys)
-        value = next((one for one in values if one is not None), None)
+        value = next((value for value in values if value is not None), None)
         if value is not None:
-            figures[name] = value
+            metrics[name] = value
     loss = next((key for key in _FIGURES["loss"] if key in record), "")
-    if "loss" in figures and is_among_moving_targets(loss, record):
-        figures["moving_target"] = True
-    return (int(step), figures) if step is not None and step >= 0 and figures else None
+    if "loss" in metrics and is_among_moving_targets(loss, record):
+        metrics["moving_target"] = True
+    return (int(step), metrics) if step is not None and step >= 0 and metrics else None
 
 
 class Logs(Collector):
@@ -311,7 +311,7 @@ class Logs(Collector):
         for block in self._follower.blocks(self._own_files.paths(self._ranks, now)):
             self._lines += block.body.count(b"\n")
             parsed = (pattern.parse(block.path) for pattern in self._patterns)
-            job, rank = next((one for one in parsed if one is not None), (None, None))
+            job, rank = next((result for result in parsed if result is not None), (None, None))
             signals += self._parse(block, job, rank, now)
         if self._follower.has_too_many and not had_too_many:
             print(
@@ -358,12 +358,12 @@ class Logs(Collector):
         records = self._scanner.feed(body)
         outline = self._scanner.outline()
         records = with_own_reasons(body, outline, records, YEAR_UNKNOWN, self._messages)
-        for said in self._last_words_of(block.path).feed(body, records, now):
-            own_rank = said.rank if said.rank is not None else rank
+        for trailing in self._last_words_of(block.path).feed(body, records, now):
+            own_rank = trailing.rank if trailing.rank is not None else rank
             complaint = msgspec.structs.replace(
-                said, node=self.context.node, job=job, rank=own_rank, source=self.name
+                trailing, node=self.context.node, job=job, rank=own_rank, source=self.name
             )
-            if self._limiter.allow((said.kind, "last_words", job, own_rank), complaint, now):
+            if self._limiter.allow((trailing.kind, "last_words", job, own_rank), complaint, now):
                 signals.append(self._with_attempt(complaint))
         for _, record in records:
             for convert in (error_signal, to_signal):  # a cause before the exit that it explains

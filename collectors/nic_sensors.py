@@ -175,9 +175,9 @@ def _read_qsfp(lower: bytes, read_half: ReadHalf) -> Module:
         identity,
         temperature=struct.unpack_from(">h", lower, 22)[0] / 256,
         supply=supply * _VOLTS,
-        bias=() if copper else tuple(one * _BIAS_AMPERES for one in bias),
-        sent=tuple(one * _POWER_WATTS for one in sent) if measures_sent else (),
-        received=() if copper else tuple(one * _POWER_WATTS for one in received),
+        bias=() if copper else tuple(raw * _BIAS_AMPERES for raw in bias),
+        sent=tuple(raw * _POWER_WATTS for raw in sent) if measures_sent else (),
+        received=() if copper else tuple(raw * _POWER_WATTS for raw in received),
         flags=tuple(flags),
     )
 
@@ -200,7 +200,7 @@ def _read_cmis(lower: bytes, read_half: ReadHalf) -> Module:
         flags += _reversed_levels("supply", lower[9] >> 4)
     values: dict[str, tuple[float, ...]] = {"bias": (), "sent": (), "received": ()}
     if lane_monitors & 7:
-        page = _complete(read_half(0x11, 128, 0x50))
+        eeprom_page = _complete(read_half(0x11, 128, 0x50))
         unused = upper[210 - _HALF_BYTES]
         lanes = [lane for lane in range(_LANES) if not unused >> lane & 1]
         multiplier = {0: 1, 1: 2, 2: 4}.get(lane_monitors >> 3 & 3, 1)
@@ -210,13 +210,13 @@ def _read_cmis(lower: bytes, read_half: ReadHalf) -> Module:
             ("received", "receive_power", 2, 186, _POWER_WATTS, 149),
         ):
             if lane_monitors >> bit & 1:
-                raw = struct.unpack_from(f">{_LANES}H", page, offset - _HALF_BYTES)
+                raw = struct.unpack_from(f">{_LANES}H", eeprom_page, offset - _HALF_BYTES)
                 values[name] = tuple(raw[lane] * unit for lane in lanes)
                 first = flag_offset - _HALF_BYTES
                 flags += [
                     f"{quantity}_{level}"
                     for index, level in enumerate(_LEVELS)
-                    if page[first + index]
+                    if eeprom_page[first + index]
                 ]
     temperature = struct.unpack_from(">h", lower, 14)[0] / 256
     supply = struct.unpack_from(">H", lower, 16)[0] * _VOLTS
@@ -247,7 +247,7 @@ def _complete(half: bytes) -> bytes:
 def _name(half: bytes, offset: int) -> str:
     """Return a name of 16 characters without unprintable ones."""
     text = half[offset : offset + 16].decode("ascii", "replace")
-    return "".join(one for one in text if one.isprintable() and one != "\ufffd").strip()
+    return "".join(char for char in text if char.isprintable() and char != "\ufffd").strip()
 
 
 def read_sensors(device: Path) -> dict[str, tuple[float, float | None]]:
@@ -327,7 +327,9 @@ class Modules(Collector):
             reasons = {f"{nic}: {port.reason}" for (nic, _), port in self._ports.items()}
             text = ", ".join(sorted(reasons))[:200]
             return NotSupported(f"no card shows its module or its temperature ({text})")
-        samples = [one for key, port in self._ports.items() for one in _port_samples(key, port)]
+        samples = [
+            sample for key, port in self._ports.items() for sample in _port_samples(key, port)
+        ]
         return Readings(signals=signals, samples=samples)
 
     def _read_port(self, key: tuple[str, str], port: _ModulePort, now: float) -> list[Signal]:
@@ -356,7 +358,9 @@ class Modules(Collector):
             return
         try:
             port.module = read_module(
-                lambda page, offset, address: self._ethtool.module(interface, page, offset, address)
+                lambda eeprom_page, offset, address: self._ethtool.module(
+                    interface, eeprom_page, offset, address
+                )
             )
         except OSError as error:
             port.reason = (error.strerror or str(error)).lower()
@@ -369,7 +373,7 @@ class Modules(Collector):
         Warnings are on the metrics page only: vendors set their limits close to normal values, and
         a lane without light has a warning too.
         """
-        alarms = [one for one in port.alarms if one.endswith("_alarm")]
+        alarms = [alarm for alarm in port.alarms if alarm.endswith("_alarm")]
         if not alarms and key not in self._alarmed:
             return []
         self._alarmed = self._alarmed | {key} if alarms else self._alarmed - {key}
@@ -388,7 +392,7 @@ class Modules(Collector):
                 "serial": module.serial,
             }
             identity = f"{nic} ({module.vendor} {module.part}, serial {module.serial})"
-        names = ", ".join(one.replace("_", " ") for one in alarms) or "no alarm any more"
+        names = ", ".join(alarm.replace("_", " ") for alarm in alarms) or "no alarm any more"
         text = f"module of {identity}: {names}"
         return [self.signal(now, "port_counters", nic=nic, port=number, data=data, text=text)]
 

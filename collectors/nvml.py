@@ -228,12 +228,14 @@ class NvmlReader:
         processes = query(nvml.nvmlDeviceGetComputeRunningProcesses, handle)
         if processes is not None:
             reading.processes = [int(process.pid) for process in processes]
-            reading.process_bytes = {int(one.pid): one.usedGpuMemory or 0 for one in processes}
+            reading.process_bytes = {
+                int(process.pid): process.usedGpuMemory or 0 for process in processes
+            }
         # Healthy GPUs answer a single call with an unknown error now and then.
         gauges = (reading.temp_c, reading.power_w, reading.util, reading.sm_mhz)
         if _RESET_REQUIRED in self._errors:
             reading.error = _ERRORS[_RESET_REQUIRED]
-        elif self._errors and all(one is None for one in gauges):
+        elif self._errors and all(gauge is None for gauge in gauges):
             reading.error = _ERRORS.get(self._errors[0], f"error_{self._errors[0]}")
         return reading
 
@@ -287,9 +289,9 @@ class NvmlReader:
             corrected, uncorrected, pending, failed = (int(value) for value in rows)
             reading.rows = (corrected, uncorrected, pending, failed)
         for cause, name in _RETIREMENT_CAUSES.items():
-            pages = self._query(nvml.nvmlDeviceGetRetiredPages, handle, cause)
-            if pages is not None:
-                reading.retired[name] = len(pages)
+            retired_pages = self._query(nvml.nvmlDeviceGetRetiredPages, handle, cause)
+            if retired_pages is not None:
+                reading.retired[name] = len(retired_pages)
 
     def _read_nvlinks(self, reading: GpuReading, handle: Any) -> None:
         nvml = self._nvml
@@ -321,9 +323,9 @@ class NvmlReader:
     def _fields(self, handle: Any, wanted: Sequence[object]) -> list[tuple[int, int, int]]:
         """Return identifier, scope and value of the fields that the GPU has."""
         return [
-            (one.fieldId, one.scopeId, int(one.value.ullVal) & 0xFFFFFFFFFFFFFFFF)
-            for one in self._query(self._nvml.nvmlDeviceGetFieldValues, handle, wanted) or ()
-            if one.nvmlReturn == 0
+            (field.fieldId, field.scopeId, int(field.value.ullVal) & 0xFFFFFFFFFFFFFFFF)
+            for field in self._query(self._nvml.nvmlDeviceGetFieldValues, handle, wanted) or ()
+            if field.nvmlReturn == 0
         ]
 
     def _read_pcie(self, reading: GpuReading, handle: Any) -> None:
@@ -471,7 +473,7 @@ class Nvml(Collector):
         answering = 0
         lost = []
         #: Pid -> the most memory that it has on one GPU, and that GPU.
-        homes: dict[int, tuple[int, str]] = {}
+        largest_by_pid: dict[int, tuple[int, str]] = {}
         for index, gpu in self._gpus.items():
             self.track_call("NVML readings", gpu=index, uuid=gpu.uuid, pci=gpu.pci)
             try:
@@ -484,8 +486,8 @@ class Nvml(Collector):
             answering += 1
             samples += gpu_samples(gpu, reading)
             for pid, size in reading.process_bytes.items():
-                homes[pid] = max(homes.get(pid, (0, "")), (size, gpu.uuid))
-        signals += self._rank_signals({pid: uuid for pid, (_, uuid) in homes.items()}, now)
+                largest_by_pid[pid] = max(largest_by_pid.get(pid, (0, "")), (size, gpu.uuid))
+        signals += self._rank_signals({pid: uuid for pid, (_, uuid) in largest_by_pid.items()}, now)
         self.track_call("nvmlDeviceGetCount")
         shown = reader.count()
         seen = min(answering, shown)
@@ -501,15 +503,15 @@ class Nvml(Collector):
         """Report the GPUs of ranks whose SDK does not name them. `uuids`: by pid."""
         signals = []
         for job in sorted(
-            {one.job for one in self._ranks if not one.gpu_uuid and one.pid in uuids}
+            {rank.job for rank in self._ranks if not rank.gpu_uuid and rank.pid in uuids}
         ):
             pairs = sorted(
-                (one.rank, uuid)
-                for one in self._ranks
-                if one.job == job and (uuid := one.gpu_uuid or uuids.get(one.pid))
+                (rank.rank, uuid)
+                for rank in self._ranks
+                if rank.job == job and (uuid := rank.gpu_uuid or uuids.get(rank.pid))
             )
             signals.append(self.signal(now, "rank_gpus", job=job, data={"uuids": pairs}))
-        found = [(one.job, one.data) for one in signals]
+        found = [(signal.job, signal.data) for signal in signals]
         return signals if self._changes.is_due("ranks", found, now) else []
 
     def _count_signals(self, seen: int, lost: list[str], now: float) -> list[Signal]:

@@ -114,9 +114,9 @@ def find_ports(context: CollectorContext) -> dict[tuple[str, str], PortLocation]
     # Virtual functions are handed to pods and machines; their link is the physical function's.
     named = {*context.section.interfaces, *context.nics}
     return {
-        key: one
-        for key, one in ports.items()
-        if key[0] in named or not os.path.exists(f"{one.device}/physfn")
+        key: port
+        for key, port in ports.items()
+        if key[0] in named or not os.path.exists(f"{port.device}/physfn")
     }
 
 
@@ -485,7 +485,7 @@ def _most_useful(values: dict[str, int]) -> list[tuple[str, int]]:
     """Return the counters for the metrics page; of too many, first those that rules use."""
     if len(values) <= COUNTERS_MAX:
         return list(values.items())
-    return sorted(values.items(), key=lambda one: _measure(one[0]) is None)[:COUNTERS_MAX]
+    return sorted(values.items(), key=lambda item: _measure(item[0]) is None)[:COUNTERS_MAX]
 
 
 def _card(device: Path) -> str:

@@ -196,7 +196,7 @@ def of_first_user(
     for rank in sorted(ranks, key=precedence):
         owners.setdefault(rank.job, rank.user)
     own = (rank for rank in ranks if rank.user == owners[rank.job])
-    return sorted(own, key=lambda one: (one.job, one.rank, one.pid))[:RANKS_MAX]
+    return sorted(own, key=lambda rank: (rank.job, rank.rank, rank.pid))[:RANKS_MAX]
 
 
 def pod_uid(cgroup: str) -> str:
@@ -333,7 +333,7 @@ class Processes(Collector):
     def read(self, now: float) -> Outcome:
         signals = self._exit_signals(now)
         self._exits = {
-            key: one for key, one in self._exits.items() if now - one.t < ORPHANS_SECONDS
+            key: ended for key, ended in self._exits.items() if now - ended.t < ORPHANS_SECONDS
         }
         if now - self._discovered_at >= DISCOVERY_SECONDS:
             self._discovered_at = now
@@ -407,7 +407,9 @@ class Processes(Collector):
         self._names = names
         if all_again:
             wanted += (
-                pid for pid, one in known.items() if one.parent != kernel and self._may_differ(one)
+                pid
+                for pid, process in known.items()
+                if process.parent != kernel and self._may_differ(process)
             )
         else:
             wanted += filter(self._has_other_program, self._programs)
@@ -426,7 +428,7 @@ class Processes(Collector):
             self._discovered_at = float("-inf")
             return False
         node, only_socket = self.context.node, self.context.section.ranks_of_socket
-        self._exclude(pid for pid, one in self._known.items() if self._is_left_behind(one))
+        self._exclude(pid for pid, process in self._known.items() if self._is_left_behind(process))
         processes = (
             process
             if belongs_to_node(process, node, only_socket)
@@ -554,9 +556,9 @@ class Processes(Collector):
                 data["base"] = ranks[0].base
             if ranks[0].launch:
                 data["launch"] = ranks[0].launch
-            places = _places(self.context.node, environment, sorted(current.items()))
-            if places and self._changes.is_due(job, (attempt, places), now):
-                signals.append(self.signal(now, "job", attempt, job=job, data=data | places))
+            placements = _places(self.context.node, environment, sorted(current.items()))
+            if placements and self._changes.is_due(job, (attempt, placements), now):
+                signals.append(self.signal(now, "job", attempt, job=job, data=data | placements))
         return signals
 
     def _watch(self, rank: RankProcess) -> None:
@@ -663,13 +665,13 @@ class Processes(Collector):
         """Report ranks that are stopped, blocked in the kernel or zombies, and recoveries."""
         signals = []
         subjects = {
-            one.pid: (one.job, one.rank, {"user": one.user})
-            for root, one in self._ranks.items()
+            rank.pid: (rank.job, rank.rank, {"user": rank.user})
+            for root, rank in self._ranks.items()
             if root not in self._sdk_pids
         }
         subjects |= {rank.pid: (rank.job, rank.rank, {}) for rank in self._update.ranks}
-        self._states = {pid: one for pid, one in self._states.items() if pid in subjects}
-        self._reported = {pid: one for pid, one in self._reported.items() if pid in subjects}
+        self._states = {pid: state for pid, state in self._states.items() if pid in subjects}
+        self._reported = {pid: report for pid, report in self._reported.items() if pid in subjects}
         for pid, (job, rank, owner) in subjects.items():
             stat = parse_stat(read_text(f"{self._proc}/{pid}/stat") or "")
             if stat is None:

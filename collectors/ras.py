@@ -132,7 +132,9 @@ class Ras(Collector):
 
     def on_update(self, update: RankUpdate) -> None:
         self._ranks = update.ranks
-        for job in [job for job, one in self._inquiries.items() if one.rank not in update.ranks]:
+        for job in [
+            job for job, inquiry in self._inquiries.items() if inquiry.rank not in update.ranks
+        ]:
             self._end(job)
         for rank in update.ranks:
             if rank.job == update.suspected_job and rank.rank == 0:
@@ -210,15 +212,15 @@ class Ras(Collector):
         """Report processes that RAS cannot reach, as errors that rank 0 has with its peers."""
         ranks = poll.job_ranks(inquiry.rank.world)
         found = {
-            one.process: (one, status)
+            peer.process: (peer, status)
             for status, named in (("missing", poll.missing), ("dead", poll.dead))
-            for one in named
-            if one.node is not None
+            for peer in named
+            if peer.node is not None
         }
         signals = []
-        for one, status in list(found.values())[:SIGNALS_MAX]:
+        for lost_peer, status in list(found.values())[:SIGNALS_MAX]:
             data: SignalData = {"library": "nccl", "status": status, "ranks_of": "job"}
-            signals.append(self._signal("collective_error", inquiry, one, ranks, data, now))
+            signals.append(self._signal("collective_error", inquiry, lost_peer, ranks, data, now))
         return signals
 
     def _lagging_rank_signals(
@@ -229,19 +231,23 @@ class Ras(Collector):
             return []
         ranks = second.job_ranks(inquiry.rank.world)
         found = {
-            one.process: (group, one) for group, some in second.lagging.items() for one in some
+            peer.process: (group, peer) for group, some in second.lagging.items() for peer in some
         }
         signals = []
         # Those first that wait for no other.
-        for group, one in sorted(found.values(), key=lambda it: it[1].process in second.ahead):
+        for group, lagging_peer in sorted(
+            found.values(), key=lambda item: item[1].process in second.ahead
+        ):
             data: SignalData = {
                 "group": group,
-                "last_enqueued": one.count,
+                "last_enqueued": lagging_peer.count,
                 "front": second.front.get(group),
                 "op": second.operation.get(group),
-                "waits": one.process in second.ahead,
+                "waits": lagging_peer.process in second.ahead,
             }
-            signals.append(self._signal("collective_timeout", inquiry, one, ranks, data, now))
+            signals.append(
+                self._signal("collective_timeout", inquiry, lagging_peer, ranks, data, now)
+            )
         return signals[:SIGNALS_MAX]
 
     def _signal(
@@ -270,7 +276,9 @@ class Ras(Collector):
 
 
 def _counts(poll: RasPoll) -> object:
-    behind = {key: {(one.process, one.count) for one in some} for key, some in poll.lagging.items()}
+    behind = {
+        key: {(peer.process, peer.count) for peer in some} for key, some in poll.lagging.items()
+    }
     return poll.front, behind
 
 

@@ -168,10 +168,10 @@ def _read_varint(body: bytes, offset: int) -> tuple[int, int]:
 def figure_of(name: str) -> str | None:
     """Return which figure (`step`, `loss`, ..) a metric or tag is, or None."""
     low = name.lower().removesuffix("_total")
-    for figure, endings in _NAMES.items():
+    for metric, endings in _NAMES.items():
         for ending in endings:
-            if low == ending or low.endswith(tuple(mark + ending for mark in "/_-:")):
-                return figure
+            if low == ending or low.endswith(tuple(separator + ending for separator in "/_-:")):
+                return metric
     return None
 
 
@@ -246,9 +246,9 @@ class Trainer(Collector):
             raise CollectorError(f"{self.context.section.tensorboard_dir}: {error}") from None
         steps: dict[int, dict[str, float]] = {}
         for scalar in scalars:
-            figure = figure_of(scalar.tag)
-            if figure is not None and figure != "step":
-                steps.setdefault(scalar.step, {}).setdefault(figure, scalar.value)
+            metric = figure_of(scalar.tag)
+            if metric is not None and metric != "step":
+                steps.setdefault(scalar.step, {}).setdefault(metric, scalar.value)
         if not steps:
             return []
         newest = max(steps)
@@ -256,24 +256,24 @@ class Trainer(Collector):
 
     def _read_page(self, now: float) -> list[Signal]:
         url = self.context.section.train_page_url
-        figures: dict[str, float] = {}
+        metrics: dict[str, float] = {}
         for line in (self._fetcher.get(url) or "").splitlines():
             try:
                 sample = self._reader.feed(line)
             except BadSampleError:
                 continue
             if sample is not None and sample.value is not None:
-                figure = figure_of(sample.name)
-                if figure:
-                    figures.setdefault(figure, sample.value)
-        step = figures.pop("step", None)
+                metric = figure_of(sample.name)
+                if metric:
+                    metrics.setdefault(metric, sample.value)
+        step = metrics.pop("step", None)
         if step is None or not math.isfinite(step):
             raise CollectorError(f"{url}: no metric on the page is a step")
-        return self._step_signals(int(step), figures, now)
+        return self._step_signals(int(step), metrics, now)
 
-    def _step_signals(self, step: int, figures: dict[str, float], now: float) -> list[Signal]:
+    def _step_signals(self, step: int, metrics: dict[str, float], now: float) -> list[Signal]:
         if step == self._step:
             return []
         self._step = step
         job = self.context.section.train_job or None
-        return [self.signal(now, "step", step, job=job, data=figures)]
+        return [self.signal(now, "step", step, job=job, data=metrics)]

@@ -105,7 +105,7 @@ class JobOwners:
             return
         if uid not in owner.users:
             owner.users.append(uid)
-        owner.processes = {one: at for one, at in owner.processes.items() if _is_alive(one, at)}
+        owner.processes = {pid: at for pid, at in owner.processes.items() if _is_alive(pid, at)}
         owner.ranks &= owner.processes.keys()
         if len(owner.processes) < PROCESSES_MAX:
             owner.processes[pid] = process_start_ticks(pid)

@@ -206,7 +206,7 @@ def shared_folders(pid: int) -> tuple[str, ...]:
     for point, (origin, writable) in sorted(_parse_mounts(other).items()):
         if not writable or (shared and point.is_relative_to(shared[-1])):
             continue
-        above = next((one for one in (point, *point.parents) if one in mounts), None)
+        above = next((path for path in (point, *point.parents) if path in mounts), None)
         if above is not None and mounts[above][0] / point.relative_to(above) == origin:
             shared.append(point)
     return tuple(map(str, shared[:SHARED_FOLDERS_MAX]))
@@ -224,7 +224,7 @@ def _parse_mounts(text: str) -> dict[Path, tuple[Path, bool]]:
     """
     mounts = {}
     for line in text.split("\n")[:-1]:
-        fields = [_OCTAL.sub(lambda code: chr(int(code[1], 8)), one) for one in line.split(" ")]
+        fields = [_OCTAL.sub(lambda code: chr(int(code[1], 8)), field) for field in line.split(" ")]
         device, root, point, options = fields[2:6]
         kind, source = fields[fields.index("-") + 1 :][:2]
         system = f"{kind} {source}" if ":/" in source else device
@@ -545,11 +545,11 @@ class LocalSocketServer:
 
     def connected(self, role: str) -> int:
         """Return how many clients with that role are connected."""
-        return sum(one.role == role for one in self._connections)
+        return sum(connection.role == role for connection in self._connections)
 
     def stack_connections(self) -> list[Connection]:
         """Return the connections on which ranks give their stacks."""
-        return [one for one in self._connections if one.role == "stack"]
+        return [connection for connection in self._connections if connection.role == "stack"]
 
     def order_restart(self, order: Order) -> int:
         """Pass a restart order to the launchers of its job on this node; return their number."""
@@ -619,7 +619,7 @@ class LocalSocketServer:
 
     def _at_limit(self, uid: int) -> bool:
         """Return whether a user has as many connections as are free for all others."""
-        own = sum(one.uid == uid for one in self._connections)
+        own = sum(connection.uid == uid for connection in self._connections)
         return own >= CONNECTIONS_MAX - len(self._connections)
 
 

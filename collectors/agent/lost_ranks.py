@@ -116,7 +116,7 @@ class LostRankWriter:
     def write_newly_lost(self) -> int:
         """Write the copies of ranks that were lost since their order; return how many."""
         now = self._loop.clock.monotonic()
-        self._open = {job: one for job, one in self._open.items() if now < one.until}
+        self._open = {job: order for job, order in self._open.items() if now < order.until}
         return sum(map(self._write_lost, self._open.values()))
 
     def on_snapshot(self, job: str, fence: object, state: object) -> None:
@@ -211,7 +211,7 @@ def _colleague(rank: RankIdentity, slots: list[Slot]) -> RankIdentity | None:
     They were sent by the other node, which could otherwise have any file written as any user.
     """
     ranks = (slot.rank for slot in slots if rank.launch in ("", slot.rank.launch))
-    known = {(one.uid, one.gid, one.snapshots): one for one in ranks}
+    known = {(rank.uid, rank.gid, rank.snapshots): rank for rank in ranks}
     return known.get((rank.uid, rank.gid, rank.snapshots))
 
 

@@ -56,7 +56,8 @@ class MetricsPage:
             now = time.monotonic()
             if now >= self._fresh_until:
                 self._rendered = {
-                    one.name: (one, self._render_family(one)) for one in self._families()
+                    family.name: (family, self._render_family(family))
+                    for family in self._families()
                 }
                 self._body = b"".join(body for _, body in self._rendered.values())
                 self._fresh_until = now + self._seconds
@@ -67,20 +68,20 @@ class MetricsPage:
         merged: dict[str, MetricFamily] = {}
         for source in self.sources:
             try:
-                for one in source():
-                    known = merged.setdefault(one.name, one)
-                    if known is not one:
-                        merged[one.name] = known._replace(samples=known.samples + one.samples)
+                for family in source():
+                    known = merged.setdefault(family.name, family)
+                    if known is not family:
+                        merged[family.name] = known._replace(samples=known.samples + family.samples)
             except Exception:
                 self.failures += 1
         return list(merged.values())
 
-    def _render_family(self, one: MetricFamily) -> bytes:
-        before = self._rendered.get(one.name)
-        if before is not None and before[0] == one:
+    def _render_family(self, family: MetricFamily) -> bytes:
+        before = self._rendered.get(family.name)
+        if before is not None and before[0] == family:
             return before[1]
         try:
-            return _exposition(one).encode()
+            return _exposition(family).encode()
         except Exception:
             self.failures += 1  # an invalid sample costs its family, not the page
             return b""

@@ -116,10 +116,10 @@ class _Server(socketserver.ThreadingTCPServer):
         super().shutdown_request(request)
 
     def _make_room(self) -> None:
-        addresses = {one: address for one, (address, _) in self._open.copy().items()}
+        addresses = {connection: address for connection, (address, _) in self._open.copy().items()}
         if len(addresses) > SCRAPES_MAX:
             counts = Counter(addresses.values())
-            self._disconnect(max(addresses, key=lambda one: counts[addresses[one]]))
+            self._disconnect(max(addresses, key=lambda connection: counts[addresses[connection]]))
 
     def _disconnect(self, request: socket.socket) -> None:
         """End a connection, and so wake its thread. Called by the loop and by that thread."""
@@ -145,7 +145,9 @@ class _Server(socketserver.ThreadingTCPServer):
         """Ignore clients that disconnect during a request, or do not speak HTTP."""
 
 
-def _handler(page: MetricsPage, tokens: tuple[str, ...]) -> type[socketserver.StreamRequestHandler]:
+def _handler(
+    route: MetricsPage, tokens: tuple[str, ...]
+) -> type[socketserver.StreamRequestHandler]:
     allowed = [f"Bearer {token}".encode() for token in tokens]
 
     class Handler(http.server.BaseHTTPRequestHandler):
@@ -153,14 +155,14 @@ def _handler(page: MetricsPage, tokens: tuple[str, ...]) -> type[socketserver.St
 
         def do_GET(self) -> None:
             given = self.headers.get("Authorization", "").encode("latin-1")
-            if allowed and not any(compare_digest(given, one) for one in allowed):
+            if allowed and not any(compare_digest(given, token) for token in allowed):
                 self._reply(401, b"a viewer's token is needed\n", {"WWW-Authenticate": "Bearer"})
             elif self.path.partition("?")[0] != "/metrics":
                 self._reply(404, b"the page is /metrics\n", {})
             elif accepts_gzip(self.headers.get("Accept-Encoding", "")):
-                self._reply(200, to_gzip(page.render()), {"Content-Encoding": "gzip"})
+                self._reply(200, to_gzip(route.render()), {"Content-Encoding": "gzip"})
             else:
-                self._reply(200, page.render(), {})
+                self._reply(200, route.render(), {})
 
         def _reply(self, status: int, body: bytes, headers: dict[str, str]) -> None:
             self.send_response_only(status)

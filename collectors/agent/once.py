@@ -63,7 +63,7 @@ def read_once(
         loop.close()
     shutil.rmtree(folder, ignore_errors=True)
     rows = [
-        _row(name, state, name in waiting, [one for one in signals if one.source == name])
+        _row(name, state, name in waiting, [signal for signal in signals if signal.source == name])
         for name, state in supervisor.states.items()
     ]
     rows += [FirstReading(collector=name, state="off", reason="switched off") for name in found.off]
@@ -78,7 +78,7 @@ def _row(name: str, state: CollectorState, stuck: bool, signals: list[Signal]) -
         reason=state.reason or (no_answer if stuck else ""),
         seconds=None if stuck else round(state.seconds, 4),
         signals=tuple(signals),
-        samples={one.name + _labels(one.labels): one.value for one in state.samples},
+        samples={sample.name + _labels(sample.labels): sample.value for sample in state.samples},
     )
 
 

@@ -118,7 +118,7 @@ class OutgoingSignals:
                 self._send(reading)
         elif signal.kind == "step" and signal.source == "page" and is_routine(signal):
             self._send_of_restart()
-            if any((one.job, one.rank) == (signal.job, signal.rank) for one in self._phases):
+            if any((phase.job, phase.rank) == (signal.job, signal.rank) for phase in self._phases):
                 self._send_progress()
             self._steps.append(signal)
         elif signal.source == "page" and restart_summaries.is_progress(signal):
@@ -134,10 +134,10 @@ class OutgoingSignals:
                 self._send_of_restart()
                 self.places.hold(signal)
             else:
-                for one in self.counters.to_send(signal):
+                for outgoing in self.counters.to_send(signal):
                     self._send_of_restart()
-                    if self.places.is_needed(one):
-                        self._send(one)
+                    if self.places.is_needed(outgoing):
+                        self._send(outgoing)
 
     def _may_wait(self, signal: Signal) -> bool:
         return (
@@ -207,7 +207,7 @@ class OutgoingSignals:
         self._expected[job] = t + wait_seconds
         if len(self._expected) == 1:
             for readings in self._readings.values():
-                readings.held = [one for one in readings.held if one.t > t]
+                readings.held = [reading for reading in readings.held if reading.t > t]
 
     def _expects_steps(self, now: float) -> bool:
         """Return whether one job trains here: with several, a step says nothing of the others."""
@@ -228,7 +228,9 @@ class OutgoingSignals:
                 readings.busy_t = now
                 if isinstance(clock, NUMBER):
                     readings.clocks[gpu] = clock
-            throttled = any(one != USUAL_THROTTLE for one in signal.data.get("throttle") or ())
+            throttled = any(
+                reason != USUAL_THROTTLE for reason in signal.data.get("throttle") or ()
+            )
             if throttled or any(map(signal.data.get, SIGNS)):
                 readings.sign_t = now
         clocks = readings.clocks.values()
@@ -237,7 +239,7 @@ class OutgoingSignals:
         sent_t = readings.sent_t
         is_due = now - sent_t <= TOGETHER_SECONDS or now >= self._refresh_t(sent_t, now)
         if is_due or now - readings.sign_t < AFTER_SIGN_SECONDS:
-            together = [one for one in readings.held if now - one.t < TOGETHER_SECONDS]
+            together = [reading for reading in readings.held if now - reading.t < TOGETHER_SECONDS]
             self._send_readings(readings, together + new, now)
         elif now - readings.busy_t < IDLE_SECONDS:
             readings.held += new

@@ -66,7 +66,7 @@ class _ConnectionPool:
             self._peers[connection] = peer
             if len(self._peers) > self._size:
                 counts = Counter(self._peers.values())
-                oldest = max(self._peers, key=lambda one: counts[self._peers[one]])
+                oldest = max(self._peers, key=lambda connection: counts[self._peers[connection]])
                 del self._peers[oldest]
                 with contextlib.suppress(OSError):
                     oldest.shutdown(socket.SHUT_RDWR)  # its thread wakes up and closes it
@@ -149,7 +149,7 @@ class CopyReceiver:
         self._admit(connection, f"user {rank.uid}")
         with os.fdopen(open_rank_file(path), "rb") as file:
             labels = area.read_labels(file.fileno())
-            wanted = (one for one in labels if request.first <= one.step <= request.last)
+            wanted = (label for label in labels if request.first <= label.step <= request.last)
             label = next(wanted, area.Label(half=0))
             if not label.length or label.digest.startswith((request.digest, SLOW_KIND)):
                 answer = msgspec.json.encode({"length": label.length, "digest": label.digest})
@@ -161,7 +161,7 @@ class CopyReceiver:
 
     def _receive_copy(self, connection: socket.socket, nonce: bytes, signed: SignedHeader) -> bytes:
         header = msgspec.json.decode(signed.body, type=CopyHeader)
-        key = next((one for one in self._keys_of(header) if signed.is_signed(one, nonce)), None)
+        key = next((key for key in self._keys_of(header) if signed.is_signed(key, nonce)), None)
         if key is None:
             return REFUSED
         self._admit(connection, f"node {header.sender}")

@@ -111,16 +111,16 @@ class CopyKeys:
 
     def get(self, partner: str, rank: RankIdentity) -> bytes:
         """Return the key for a rank's copies. Raises OSError if no witness gives one."""
-        place = (partner, rank.job, rank.rank)
-        if place not in self._keys:
+        cache_key = (partner, rank.job, rank.rank)
+        if cache_key not in self._keys:
             query = urlencode({"node": partner, "job": rank.job, "rank": rank.rank})
             for member, trust in self._witnesses:
                 with contextlib.suppress(OSError, http.client.HTTPException, *UNREADABLE):
-                    self._keys[place] = self._request(member, trust, f"/v1/copy-key?{query}")
+                    self._keys[cache_key] = self._request(member, trust, f"/v1/copy-key?{query}")
                     break
             else:
                 raise OSError(f"no witness gives a key for copies to {partner}")
-        return self._keys[place]
+        return self._keys[cache_key]
 
     def forget(self, partner: str, rank: RankIdentity) -> None:
         """Ask again for the next copy: the partner may have another credential now."""
@@ -179,7 +179,9 @@ class CopySender:
     def hold_new(self) -> list[threading.Thread]:
         """Begin to hold the copies that are due, side by side; return their threads."""
         ranks = self._ranks()
-        self._holding = {rank: one for rank, one in self._holding.items() if one.is_alive()}
+        self._holding = {
+            rank: thread for rank, thread in self._holding.items() if thread.is_alive()
+        }
         self._held = {rank: step for rank, step in self._held.items() if rank in ranks}
         begun = []
         for rank, path in ranks.items():
@@ -309,12 +311,12 @@ class CopySender:
             digest=digest_kind(),
             sender=own.node if own is not None else "",
         )
-        place, _, partner = route.partner.partition("#")
+        address, _, partner = route.partner.partition("#")
         began = time.monotonic()
         try:
             keys = self._copy_keys
             key = keys.get(partner, rank) if keys is not None else self._settings.keys[0]
-            answer = self._transfer(place, header, key, source)
+            answer = self._transfer(address, header, key, source)
             if answer is None:
                 digest = Digest(SLOW_KIND)
                 for piece in source.pieces():
@@ -323,7 +325,7 @@ class CopySender:
                     header, length=label.length, streamed=0, digest=str(digest)
                 )
                 is_whole = source.is_unchanged()
-                answer = self._transfer(place, plain, key, source) if is_whole else NOT_KEPT
+                answer = self._transfer(address, plain, key, source) if is_whole else NOT_KEPT
         except ConnectionRefusedError:
             self._counts.failures += 1
             self._paused[route.partner, rank.job] = time.monotonic() + CLOSED_RETRY_SECONDS
@@ -344,10 +346,10 @@ class CopySender:
         return False
 
     def _transfer(
-        self, place: str, header: CopyHeader, key: bytes, source: _Source
+        self, endpoint: str, header: CopyHeader, key: bytes, source: _Source
     ) -> bytes | None:
         """Return the partner's last answer; None: it does not know streamed copies."""
-        address, _, port = place.rpartition(":")
+        address, _, port = endpoint.rpartition(":")
         with socket.create_connection((address, int(port)), TIMEOUT_SECONDS) as connection:
             connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             nonce = receive(connection, NONCE_BYTES)
@@ -399,7 +401,7 @@ def _first_of_interval(descriptor: int, rank: RankIdentity) -> area.Label | None
     every = area.read_send_every(descriptor)
     if not every:
         return None
-    labels = [one for one in area.read_labels(descriptor) if _is_to_send(one, rank)]
+    labels = [label for label in area.read_labels(descriptor) if _is_to_send(label, rank)]
     if len(labels) == 2 and labels[0].step // every > labels[1].step // every:
         return labels[0]
-    return next((one for one in labels if one.step % every == 0), None)
+    return next((label for label in labels if label.step % every == 0), None)

@@ -100,8 +100,8 @@ class CopyStore:
 
     def has_room(self, ranks: list[RankIdentity]) -> bool:
         """Return whether copies of these ranks fit, and leave at least as much memory free."""
-        new = (one for one in ranks if not self.path(one.job, one.slot).exists())
-        needed = sum(area.area_bytes(_room(one.copy_bytes)) for one in new)
+        new = (rank for rank in ranks if not self.path(rank.job, rank.slot).exists())
+        needed = sum(area.area_bytes(_room(rank.copy_bytes)) for rank in new)
         free = os.statvfs(self._folder)
         is_beyond_limit = 0 < self._bytes_max < kept_bytes(self._folder) + needed
         return (

@@ -63,7 +63,7 @@ class RankPlaces:
     def release(self) -> list[Signal]:
         """Return what is sent of the reports that wait."""
         held, self._held = self._held, {}
-        return [one for one in held.values() if self.is_needed(one)]
+        return [signal for signal in held.values() if self.is_needed(signal)]
 
     def is_needed(self, signal: Signal) -> bool:
         """Return whether to send a signal of any kind. If so, it counts as sent.
@@ -75,15 +75,15 @@ class RankPlaces:
             return True
         data = signal.data
         if signal.kind == "job":
-            says: object = (signal.job, data.get("launch"), data.get("world"), _ranks(signal))
+            content: object = (signal.job, data.get("launch"), data.get("world"), _ranks(signal))
             may_repeat = signal.source == "launcher" and bool(data.get("members"))
         else:
-            says = (signal.job, data.get("uuids"))
+            content = (signal.job, data.get("uuids"))
             may_repeat = True
         known, sent_t = self._sent.get(signal.kind, (None, 0.0))
-        if may_repeat and says == known and signal.t - sent_t < KNOWN_SECONDS:
+        if may_repeat and content == known and signal.t - sent_t < KNOWN_SECONDS:
             return False
-        self._sent[signal.kind] = (says, signal.t)
+        self._sent[signal.kind] = (content, signal.t)
         return True
 
     def send_again(self) -> None:

@@ -42,7 +42,11 @@ class StackSampler:
 
     def sample(self, ranks: Iterable[RankIdentity], connections: Iterable[Connection]) -> None:
         """Ask the running ranks of one job. Those without a connection for stacks are left out."""
-        by_process = {(one.pid, one.uid): one for one in connections if one.pid > 0}
+        by_process = {
+            (connection.pid, connection.uid): connection
+            for connection in connections
+            if connection.pid > 0
+        }
         asked = {
             rank: connection
             for rank in ranks
@@ -71,7 +75,9 @@ class StackSampler:
 
         first = next(iter(asked))
         self._asking.discard(first.job)
-        data = stacks_data({rank.rank: one.stack_lines for rank, one in asked.items()})
+        data = stacks_data(
+            {rank.rank: connection.stack_lines for rank, connection in asked.items()}
+        )
         data["observed_s"] = began
         if first.base is None:
             data["attempt"] = first.attempt

@@ -123,9 +123,12 @@ class ProgressReporter:
             data = _step_data(trainer, side, now)
             if self._step >= 0 and trainer.phase_ns <= self._end_ns < trainer.end_ns:
                 # A script may wait outside its steps, for its device or for data.
-                pace = (trainer.end_ns - self._end_ns) / (trainer.step - self._step) / 1e9
-                if abs(pace - data["step_s"] - data.get("data_s", 0.0)) > PACE_SHARE * pace:
-                    data["pace_s"] = max(round(pace, 6), 1e-6)
+                step_seconds = (trainer.end_ns - self._end_ns) / (trainer.step - self._step) / 1e9
+                if (
+                    abs(step_seconds - data["step_s"] - data.get("data_s", 0.0))
+                    > PACE_SHARE * step_seconds
+                ):
+                    data["pace_s"] = max(round(step_seconds, 6), 1e-6)
             self._step = trainer.step
             self._end_ns = trainer.end_ns
             self._step_due = max(self._step_due, now) + self._step_seconds
@@ -237,7 +240,11 @@ class MembershipReporter:
         for index, number in enumerate(sorted(ranks)):
             gpu = ranks[number].gpu
             members.append((number, index if gpu is None else gpu))
-        uuids = [(number, one.gpu_uuid) for number, one in sorted(ranks.items()) if one.gpu_uuid]
+        uuids = [
+            (number, process.gpu_uuid)
+            for number, process in sorted(ranks.items())
+            if process.gpu_uuid
+        ]
         value = (attempt, base, world, members, uuids)
         if world < 1 or not self._changes.is_due((job, launch), value, now):
             return
@@ -328,7 +335,7 @@ class RankManager:
         """Continue with the ranks of an earlier agent; report those that have exited since."""
         slots = self.table.adopt()
         ranks = [slot.rank for slot in slots]
-        running = {one.job for one in ranks if process_start_ticks(one.pid) == one.start_ticks}
+        running = {rank.job for rank in ranks if process_start_ticks(rank.pid) == rank.start_ticks}
         for slot in slots:  # what a finished job has left behind must not announce it again
             slot.ended |= slot.rank.job not in running
         if any(slot.rank.partner and not slot.ended for slot in slots):
@@ -620,8 +627,10 @@ class RankManager:
 
     def _track(self, slot: Slot) -> None:
         rank = slot.rank
-        known = {id(one) for one in self.table}
-        self._reporters = {key: one for key, one in self._reporters.items() if key in known}
+        known = {id(rank) for rank in self.table}
+        self._reporters = {
+            key: reporter for key, reporter in self._reporters.items() if key in known
+        }
         self._reporters[id(slot)] = ProgressReporter(
             self._subject(rank.job, rank.rank), _start_and_slot(rank), self._step_seconds
         )

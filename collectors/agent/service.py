@@ -242,7 +242,7 @@ class Agent:
         self.prober = Prober(self.loop, self.address, section.probe_seconds)
         self.jobs = JobMetrics(self.node, clock.monotonic)
         nodes = config.get(FleetSection).nodes
-        addresses = {one.node: one.address for one in nodes}
+        addresses = {entry.node: entry.address for entry in nodes}
         self.partner = PartnerCopies(
             PartnerSettings(
                 address=self.address,
@@ -254,7 +254,7 @@ class Agent:
                 credential=credential.own,
                 bytes_max=section.copies_bytes_max,
                 partners=section.copies_partners,
-                rack=next((one.rack or "" for one in nodes if one.node == self.node), ""),
+                rack=next((entry.rack or "" for entry in nodes if entry.node == self.node), ""),
                 members=members if credential.own is not None else (),
             ),
             addresses.get,
@@ -534,7 +534,7 @@ def _metrics_tls(section: AgentSection, log: AgentLog) -> "ReloadingContext | No
 
 
 def _metrics_server(
-    page: MetricsPage,
+    route: MetricsPage,
     section: AgentSection,
     own_address: str,
     security: SecuritySection,
@@ -544,4 +544,4 @@ def _metrics_server(
         return None
     address = own_address if section.metrics_address == "node" else section.metrics_address
     tokens = security.agent_metrics_tokens()
-    return MetricsServer(page, address, section.metrics_port, tokens, tls)
+    return MetricsServer(route, address, section.metrics_port, tokens, tls)

@@ -75,18 +75,18 @@ def _find_page(pid: int, like: int) -> int | None:
             opened.callback(os.close, held)
             if _name_and_mount(held) != wanted or os.fstat(held).st_uid != os.geteuid():
                 continue
-            page = open_rank_file(Path(f"/proc/self/fd/{held}"))
-            opened.callback(os.close, page)
-            is_sealed = has_fixed_size(page)
-            if is_sealed and os.fstat(page).st_size == progress_page.PAGE_BYTES:
-                return os.dup(page)
+            progress_fd = open_rank_file(Path(f"/proc/self/fd/{held}"))
+            opened.callback(os.close, progress_fd)
+            is_sealed = has_fixed_size(progress_fd)
+            if is_sealed and os.fstat(progress_fd).st_size == progress_page.PAGE_BYTES:
+                return os.dup(progress_fd)
     return None
 
 
 def _name_and_mount(descriptor: int) -> tuple[str, list[str]]:
     """Return what the kernel knows of an open file without asking its file system."""
     lines = Path(f"/proc/self/fdinfo/{descriptor}").read_text().splitlines()
-    return os.readlink(f"/proc/self/fd/{descriptor}"), [one for one in lines if "mnt_id" in one]
+    return os.readlink(f"/proc/self/fd/{descriptor}"), [line for line in lines if "mnt_id" in line]
 
 
 class RemovedAreas:
@@ -113,7 +113,10 @@ class RemovedAreas:
 
     def files(self) -> list[tuple[Path, int]]:
         """Return a path to each area, and the bytes with which it is counted."""
-        return [(Path(f"/proc/self/fd/{one}"), size) for one, (_, size) in self._areas.items()]
+        return [
+            (Path(f"/proc/self/fd/{descriptor}"), size)
+            for descriptor, (_, size) in self._areas.items()
+        ]
 
     def free(self, *, wait: bool = False) -> None:
         """Free those that no process has open; in threads unless `wait`: gigabytes take long."""
@@ -201,9 +204,9 @@ def of_newest_start(ranks: Collection[RankIdentity]) -> set[RankIdentity]:
     The slot of a rank that has moved to another node stays for minutes, and its attempt does not
     identify it: each submission counts from 1.
     """
-    in_order = sorted(ranks, key=lambda one: (one.start_ticks, one.attempt))
-    newest = {one.job: (one.launch, one.attempt) for one in in_order}
-    return {one for one in ranks if (one.launch, one.attempt) == newest[one.job]}
+    in_order = sorted(ranks, key=lambda rank: (rank.start_ticks, rank.attempt))
+    newest = {rank.job: (rank.launch, rank.attempt) for rank in in_order}
+    return {rank for rank in ranks if (rank.launch, rank.attempt) == newest[rank.job]}
 
 
 class Slot:
@@ -249,7 +252,7 @@ class Slot:
         """Open what the rank gets: page, copy area, and the previous area. Raises OSError."""
         paths = [self.progress, self.copy, *([self.previous] if self.previous_bytes else [])]
         with contextlib.ExitStack() as opened:
-            yield [opened.enter_context(io.FileIO(open_rank_file(one))).fileno() for one in paths]
+            yield [opened.enter_context(io.FileIO(open_rank_file(path))).fileno() for path in paths]
 
     @property
     def size_bytes(self) -> int:
@@ -361,11 +364,13 @@ class Slot:
     def read_cells(self) -> tuple[cells.TrainerCell | None, cells.SideCell | None]:
         """Return both cells of the rank; None for one that is incomplete."""
         assert self._memory is not None
-        page = self._memory[progress_page.RANK_CELLS]
-        if page == self._memory[progress_page.RANK_CELLS]:  # no write came between their bytes
-            trainer, side = progress_page.read_still_cells(page)
+        rank_cells = self._memory[progress_page.RANK_CELLS]
+        if (
+            rank_cells == self._memory[progress_page.RANK_CELLS]
+        ):  # no write came between their bytes
+            trainer, side = progress_page.read_still_cells(rank_cells)
             if trainer is not None and side is not None:
-                self._last_read = page
+                self._last_read = rank_cells
                 return trainer, side
         return self.reader.trainer(), self.reader.side()
 
@@ -453,7 +458,10 @@ class SlotTable:
         if self._cutter is not None and self._cutter.is_alive():
             return
         enlarged = []
-        for path, size in (*self.removed.files(), *(one for slot in self for one in slot.areas())):
+        for path, size in (
+            *self.removed.files(),
+            *(slot_area for slot in self for slot_area in slot.areas()),
+        ):
             with contextlib.suppress(OSError):
                 found = path.stat()
                 # fallocate can add memory behind the end of a file without changing its size.
@@ -471,7 +479,7 @@ class SlotTable:
 
     def disown(self, job: str | None, attempt: int) -> None:
         """Pass the copies of this attempt of a job on neither to a partner nor to the next one."""
-        for slot in (one for one in self if one.rank.job == job):
+        for slot in (slot for slot in self if slot.rank.job == job):
             slot.release_previous()
             if (slot.rank.base or slot.rank.attempt) <= attempt:
                 slot.rank = msgspec.structs.replace(
@@ -533,9 +541,9 @@ class SlotTable:
             try:
                 self._check_room(slot)
             except SlotError:  # the new attempt's memory comes first
-                for one in (slot, *self):
-                    if one.rank.uid == rank.uid:
-                        one.release_previous(wait=True)
+                for other in (slot, *self):
+                    if other.rank.uid == rank.uid:
+                        other.release_previous(wait=True)
                 self.removed.free(wait=True)
                 self._check_room(slot)
             slot.create()

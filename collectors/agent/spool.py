@@ -228,7 +228,9 @@ class Spool:
         for entry in reversed(entries):
             about = _routine_topics(entry)
             # Of an earlier start of the agent, the newest among these entries stays.
-            if not about or entry.number in [newest.setdefault(one, entry.number) for one in about]:
+            if not about or entry.number in [
+                newest.setdefault(subject, entry.number) for subject in about
+            ]:
                 current.append(entry)
             elif entry.number > counted:
                 self._shed_until[witness] = max(self._shed_until[witness], entry.number)
@@ -253,7 +255,9 @@ class Spool:
             older = [segment for segment in self._segments if segment.first < first]
             return {
                 witness: sum(entry.number > number for entry in self._memory)
-                + sum(one.last - one.first + 1 for one in older if one.last > number)
+                + sum(
+                    segment.last - segment.first + 1 for segment in older if segment.last > number
+                )
                 for witness, number in self._acknowledged.items()
             }
 
@@ -291,7 +295,9 @@ class Spool:
         if not entries:
             return
         first = entries[0].number
-        blob = b"".join(_ENTRY.pack(one.number, len(one.body)) + one.body for one in entries)
+        blob = b"".join(
+            _ENTRY.pack(entry.number, len(entry.body)) + entry.body for entry in entries
+        )
         last = self._segments[-1] if self._segments and self._appending else None
         if last is None or last.size >= SEGMENT_BYTES or last.last + 1 != first:
             last = _Segment(self._folder / f"{first:020d}.signals", first, 0, 0)

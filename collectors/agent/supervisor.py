@@ -97,7 +97,7 @@ class CollectorState:
             for sample in samples:
                 sample.labels.setdefault("node", node)
                 found.setdefault(sample.name, []).append((sample.labels, sample.value))
-            self._grouped = (samples, [metric_family(*one) for one in found.items()])
+            self._grouped = (samples, [metric_family(*item) for item in found.items()])
         return self._grouped[1]
 
     def update(self, result: ReadResult) -> list[Signal]:
@@ -111,7 +111,9 @@ class CollectorState:
                 self._mark_good(note, result.now)
                 if samples is not None:
                     valid = [
-                        one for one in samples if one.name in METRICS and math.isfinite(one.value)
+                        sample
+                        for sample in samples
+                        if sample.name in METRICS and math.isfinite(sample.value)
                     ]
                     self.samples = valid[:SAMPLES_MAX]
                 if found:

@@ -110,7 +110,7 @@ def preload(found: DiscoveredCollectors, section: CollectorsSection) -> None:
 
 def make_context(config: Config, node: str, boot: str, state_dir: Path) -> CollectorContext:
     """Return the context of a node's collectors."""
-    entry = next((one for one in config.get(FleetSection).nodes if one.node == node), None)
+    entry = next((entry for entry in config.get(FleetSection).nodes if entry.node == node), None)
     return CollectorContext(
         node=node,
         boot=boot,

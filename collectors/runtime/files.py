@@ -72,7 +72,9 @@ class CounterFolders:
                 with contextlib.suppress(OSError):
                     files[name] = os.open(f"{folder}/{name}", _FLAGS)
             self._open[folder] = (version, files)
-        values = {name: value for name, one in files.items() if (value := _int_in(one)) is not None}
+        values = {
+            name: value for name, file in files.items() if (value := _int_in(file)) is not None
+        }
         is_changing = time.time() - status.st_mtime < 1.0  # the next change may get the same time
         if is_changing or sum(len(files) for _, files in self._open.values()) > OPEN_FILES_MAX:
             self._close(folder)

@@ -336,8 +336,8 @@ def _run_collectors(agent: MessageChannel, status: CallStatus, request: SpawnReq
                     _schedule(selector, member)
                     if time.monotonic() - now >= member.collector.deadline_seconds:
                         # The agent has discarded all results of this process: send them again.
-                        for one in members:
-                            one.sent = (None, None)
+                        for other in members:
+                            other.sent = (None, None)
     except ChannelError:
         return
     finally:

@@ -164,9 +164,11 @@ class ProcessTree:
         self._processes = {process.pid: process for process in processes}
         self._known = known
         self._named = {
-            pid: rank for pid, one in self._processes.items() if (rank := identify_rank(one))
+            pid: rank
+            for pid, process in self._processes.items()
+            if (rank := identify_rank(process))
         }
-        self.excluded = {pid for pid, one in self._processes.items() if one.is_excluded}
+        self.excluded = {pid for pid, process in self._processes.items() if process.is_excluded}
         self.rivals: set[int] = set()
         self._exclude_starters()
         programs = [
@@ -215,7 +217,7 @@ class ProcessTree:
         the processes above them. One child with a `RANK` of its own is not enough: scripts copy
         `SLURM_PROCID` there, and their helpers inherit it.
         """
-        started = [pid for pid, one in self._processes.items() if one.is_launcher]
+        started = [pid for pid, process in self._processes.items() if process.is_launcher]
         self.excluded.update(started)
         started += (pid for pid in self._named if self._has(pid, "TORCHELASTIC_RUN_ID"))
         numbered: dict[int, dict[int, int]] = defaultdict(dict)  # parent -> rank -> pid
@@ -334,13 +336,13 @@ class ProcessTree:
         first one's parent, such as the containers of a pod, the busiest counts.
         """
         same: dict[tuple[int, str, str, int, int], list[RankProcess]] = defaultdict(list)
-        for rank in sorted(ranks, key=lambda one: self._processes[one.root].start_ticks):
+        for rank in sorted(ranks, key=lambda rank: self._processes[rank.root].start_ticks):
             same[rank.user, rank.job, rank.launch, rank.attempt, rank.rank].append(rank)
         kept = []
         for candidates in same.values():
             parent = self._processes[candidates[0].root].parent
             siblings = [rank for rank in candidates if self._processes[rank.root].parent == parent]
-            busiest = max(siblings, key=lambda one: self._work(one.pid))
+            busiest = max(siblings, key=lambda process: self._work(process.pid))
             self.rivals.update(rank.pid for rank in siblings if rank is not busiest)
             self.excluded.update(
                 {rank.pid for rank in candidates} - {rank.pid for rank in siblings}
