@@ -146,17 +146,17 @@ def screen(
     from detectors.operators.terminal_output import coverage_texts, plain
 
     warnings = status.warnings
-    standing = [
-        one.standstill for one in status.jobs.values() if one.standstill is not msgspec.UNSET
+    outages = [
+        job.standstill for job in status.jobs.values() if job.standstill is not msgspec.UNSET
     ]
     lines = 1_000_000
     if height is not None:
-        lines = max(4, height - HEAD_LINES - len(warnings) - 2 * len(standing) - 7)
+        lines = max(4, height - HEAD_LINES - len(warnings) - 2 * len(outages) - 7)
     job_lines = min(len(jobs), max(2, lines // 3))
     parts: list[Any] = [_head(status, stale)]
     parts += coverage_texts(status.coverage)[:1]
-    for standstill in standing[: max(1, lines // 3)]:
-        parts.append(Text(plain(full_text(standstill)), style="bold red"))
+    for outage in outages[: max(1, lines // 3)]:
+        parts.append(Text(plain(full_text(outage)), style="bold red"))
     for warning in warnings[: max(1, lines // 3)]:
         parts.append(Text(plain(f"warning: {warning}"), style="yellow"))
     if jobs:

@@ -163,9 +163,9 @@ class Update(msgspec.Struct, frozen=True, kw_only=True):
         if scope.is_site:
             return self
         own = [
-            one
-            for one in self.incidents or ()
-            if scope.is_touched_by(msgspec.Raw(msgspec.json.encode(one)))
+            incident
+            for incident in self.incidents or ()
+            if scope.is_touched_by(msgspec.Raw(msgspec.json.encode(incident)))
         ]
         status: ConsoleStatus | UnsetType = UNSET
         if self.status is not UNSET:
@@ -293,7 +293,7 @@ class Feed:
             recent.busy_spares(),
             recent.agentless,
         )
-        summaries = {one.incident: self._summary(one, before) for one in incidents}
+        summaries = {incident.incident: self._summary(incident, before) for incident in incidents}
         changed = [
             summary
             for name, summary in summaries.items()
@@ -320,10 +320,10 @@ class Feed:
         """Return the newest incidents, and all open ones that are older."""
         newest = incidents[:INCIDENTS_MAX]
         names = {incident.incident for incident in incidents}
-        older = [one for one in incidents[INCIDENTS_MAX:] if one.state in OPEN]
+        older = [incident for incident in incidents[INCIDENTS_MAX:] if incident.state in OPEN]
         older += [incident for name, incident in self._open.items() if name not in names]
         result = [*newest, *older[:OPEN_MAX]]
-        self._open = {one.incident: one for one in result if one.state in OPEN}
+        self._open = {incident.incident: incident for incident in result if incident.state in OPEN}
         return result
 
 

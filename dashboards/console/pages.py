@@ -92,7 +92,7 @@ def add_console(pages: Pages) -> None:
     _add_drill_reports(pages, Path(section.reports_dir))
 
 
-def _allow_origins(pages: Pages, origins: frozenset[str]) -> None:
+def _allow_origins(routes: Pages, origins: frozenset[str]) -> None:
     """Answer pages that another witness of the site served, for when that witness is down.
 
     They authenticate with a token, not a cookie.
@@ -111,17 +111,17 @@ def _allow_origins(pages: Pages, origins: frozenset[str]) -> None:
             response.headers["Access-Control-Allow-Methods"] = "GET, POST"
             response.headers["Vary"] = "Origin"
 
-    pages.before_answer.append(add_headers)
-    pages.add("OPTIONS", "/{any:.*}", preflight, Role.ANYONE)
+    routes.before_answer.append(add_headers)
+    routes.add("OPTIONS", "/{any:.*}", preflight, Role.ANYONE)
 
 
-def _add_stream(pages: Pages, feed: Feed, build: str, witnesses: list[str]) -> None:
-    known = _FleetLayout(pages.recent_state.fleet)
+def _add_stream(routes: Pages, feed: Feed, build: str, witnesses: list[str]) -> None:
+    known = _FleetLayout(routes.recent_state.fleet)
 
     def layout() -> _FleetLayout:
         nonlocal known
-        if known.fleet is not pages.recent_state.fleet:
-            known = _FleetLayout(pages.recent_state.fleet)
+        if known.fleet is not routes.recent_state.fleet:
+            known = _FleetLayout(routes.recent_state.fleet)
         return known
 
     async def stream(request: web.Request) -> web.StreamResponse:
@@ -132,8 +132,8 @@ def _add_stream(pages: Pages, feed: Feed, build: str, witnesses: list[str]) -> N
                 "X-Accel-Buffering": "no",
             }
         )
-        scope = pages.scope(request)
-        role = "viewer" if pages.scope(request, Role.OPERATOR).teams == () else "operator"
+        scope = routes.scope(request)
+        role = "viewer" if routes.scope(request, Role.OPERATOR).teams == () else "operator"
 
         def encoded(message: Update) -> bytes:
             shown = message.within(scope)
@@ -158,8 +158,8 @@ def _add_stream(pages: Pages, feed: Feed, build: str, witnesses: list[str]) -> N
     async def fleet(request: web.Request) -> web.StreamResponse:
         return layout().send(request)
 
-    pages.add("GET", "/console/api/stream", stream, Role.VIEWER, teams=True)
-    pages.add("GET", "/console/api/fleet", fleet, Role.VIEWER, teams=True)
+    routes.add("GET", "/console/api/stream", stream, Role.VIEWER, teams=True)
+    routes.add("GET", "/console/api/fleet", fleet, Role.VIEWER, teams=True)
 
 
 class _FleetLayout:
@@ -202,7 +202,7 @@ class _FleetLayout:
         return web.Response(body=self._body, headers=headers)
 
 
-def _add_incidents(pages: Pages) -> None:
+def _add_incidents(routes: Pages) -> None:
     hidden = ("key", "source", "witnesses")
     catalogue = {
         key: {name: value for name, value in asdict(fault).items() if name not in hidden}
@@ -214,12 +214,12 @@ def _add_incidents(pages: Pages) -> None:
 
     async def incidents(request: web.Request) -> web.StreamResponse:
         found = await list_incidents(
-            pages.ledger, pages.scope(request), int(number(request, "limit", 500, 1, 10_000))
+            routes.ledger, routes.scope(request), int(number(request, "limit", 500, 1, 10_000))
         )
         return answer([incident_summary(incident) for incident in found])
 
-    pages.add("GET", "/console/api/faults", faults, Role.VIEWER, teams=True)
-    pages.add("GET", "/console/api/incidents", incidents, Role.VIEWER, teams=True)
+    routes.add("GET", "/console/api/faults", faults, Role.VIEWER, teams=True)
+    routes.add("GET", "/console/api/incidents", incidents, Role.VIEWER, teams=True)
 
 
 class JobDetails(JobLine, frozen=True, kw_only=True):
@@ -253,27 +253,27 @@ class SignalLine(msgspec.Struct, frozen=True, kw_only=True):
     source: str | None
 
 
-def _add_jobs_and_nodes(pages: Pages) -> None:
-    recent = pages.recent_state
+def _add_jobs_and_nodes(routes: Pages) -> None:
+    recent = routes.recent_state
 
     async def job_states() -> dict[str, JobStatus]:
-        council = read_leader_state((await pages.ledger.leader_state()).council)
-        return await pages.leader_history.job_statuses(council)
+        council = read_leader_state((await routes.ledger.leader_state()).council)
+        return await routes.leader_history.job_statuses(council)
 
     async def jobs(request: web.Request) -> web.StreamResponse:
-        scope = pages.scope(request)
+        scope = routes.scope(request)
         states = await job_states()
         return answer(
             [
-                _job_line(recent.jobs[job], one)
-                for job, one in states.items()
+                _job_line(recent.jobs[job], state)
+                for job, state in states.items()
                 if scope.has_job(job) and job in recent.jobs
             ]
         )
 
     async def job(request: web.Request) -> web.StreamResponse:
         history = recent.jobs.get(request.query.get("name", ""))
-        if history is None or not pages.scope(request).has_job(history.job):
+        if history is None or not routes.scope(request).has_job(history.job):
             raise Refusal(404, "unknown", "this witness has no such job")
         after = int(number(request, "after", 0, 0, 2**53))
         status = (await job_states()).get(history.job, JobStatus(state=history.state))
@@ -283,8 +283,13 @@ def _add_jobs_and_nodes(pages: Pages) -> None:
             slots=history.slots[:SLOTS_MAX],
             marks=list(history.marks),
             work=[
-                (one.wall, one.step, [round(each, 5) for each in one.seconds], list(one.ranks))
-                for one in history.work.columns
+                (
+                    column.wall,
+                    column.step,
+                    [round(seconds, 5) for seconds in column.seconds],
+                    list(column.ranks),
+                )
+                for column in history.work.columns
             ],
             ranks_a_row=history.work.ranks_a_row,
             shed=history.shed,
@@ -297,11 +302,11 @@ def _add_jobs_and_nodes(pages: Pages) -> None:
 
     async def node(request: web.Request) -> web.StreamResponse:
         name = request.query.get("name", "")
-        found = next((one for one in recent.fleet.nodes if one.node == name), None)
+        found = next((entry for entry in recent.fleet.nodes if entry.node == name), None)
         if found is None:
             raise Refusal(404, "unknown", "the configuration has no such node")
-        heard = recent.heard.get(name)
-        council = read_leader_state((await pages.ledger.leader_state()).council)
+        heartbeat_t = recent.heard.get(name)
+        council = read_leader_state((await routes.ledger.leader_state()).council)
         ranks = {
             history.job: [rank for rank, slot in enumerate(history.slots) if slot[0] == name]
             for history in recent.jobs.values()
@@ -310,23 +315,27 @@ def _add_jobs_and_nodes(pages: Pages) -> None:
             {
                 "node": msgspec.to_builtins(found),
                 "spare": name in recent.fleet.spares,
-                "heard_s": None if heard is None else recent.now() - heard,
-                "coverage": pages.coverage.summary(council, name),
-                "agentless": None if heard is not None else _coverage(recent.agentless.get(name)),
+                "heard_s": None if heartbeat_t is None else recent.now() - heartbeat_t,
+                "coverage": routes.coverage.summary(council, name),
+                "agentless": None
+                if heartbeat_t is not None
+                else _coverage(recent.agentless.get(name)),
                 "jobs": {job: numbers for job, numbers in ranks.items() if numbers},
                 "readings": [_signal_line(wall, signal) for wall, signal in recent.watch(name)],
-                "gauges": {gpu: one.columns() for gpu, one in recent.gauges.get(name, {}).items()},
+                "gauges": {
+                    gpu: history.columns() for gpu, history in recent.gauges.get(name, {}).items()
+                },
                 "errors": recent.errors[name].charts() if name in recent.errors else {},
                 "events": [_signal_line(wall, signal) for wall, signal in recent.events(name)],
             }
         )
 
-    pages.add("GET", "/console/api/jobs", jobs, Role.VIEWER, teams=True)
-    pages.add("GET", "/console/api/job", job, Role.VIEWER, teams=True)
-    pages.add("GET", "/console/api/node", node, Role.VIEWER)
+    routes.add("GET", "/console/api/jobs", jobs, Role.VIEWER, teams=True)
+    routes.add("GET", "/console/api/job", job, Role.VIEWER, teams=True)
+    routes.add("GET", "/console/api/node", node, Role.VIEWER)
 
 
-def _add_drill_reports(pages: Pages, root: Path) -> None:
+def _add_drill_reports(routes: Pages, root: Path) -> None:
     async def reports(_request: web.Request) -> web.StreamResponse:
         return answer(await asyncio.to_thread(list_reports, root))
 
@@ -336,12 +345,12 @@ def _add_drill_reports(pages: Pages, root: Path) -> None:
             raise Refusal(404, "unknown", "there is no such report")
         return answer(found)
 
-    pages.add("GET", "/console/api/drills", reports, Role.VIEWER)
-    pages.add("GET", "/console/api/drill", report, Role.VIEWER)
+    routes.add("GET", "/console/api/drills", reports, Role.VIEWER)
+    routes.add("GET", "/console/api/drill", report, Role.VIEWER)
 
 
 def _job_line(history: JobHistory, status: JobStatus) -> JobLine:
-    standstill = status.standstill or None
+    outage = status.standstill or None
     state = status.state
     last = history.points[-1] if history.points else None
     return JobLine(
@@ -352,9 +361,9 @@ def _job_line(history: JobHistory, status: JobStatus) -> JobLine:
         ranks=len(history.slots),
         nodes=len({node for node, _ in history.slots}),
         loss=json_number(last.loss) if last else None,
-        step_s=last.step_s if last and standstill is None and state != "failed" else None,
-        standing=full_text(standstill) if standstill else None,
-        condition=condition_text(status.condition) if status.condition and not standstill else None,
+        step_s=last.step_s if last and outage is None and state != "failed" else None,
+        standing=full_text(outage) if outage else None,
+        condition=condition_text(status.condition) if status.condition and not outage else None,
         wall=last.wall if last else None,
         state=state,
         began=status.began,
@@ -516,8 +525,8 @@ def list_reports(root: Path) -> list[ReportLine]:
             line = ReportLine(
                 name=path.parent.relative_to(root).as_posix(),
                 wall=path.stat().st_mtime,
-                faults=[one.fault for one in faults],
-                right=sum(one.ok for one in faults),
+                faults=[injection.fault for injection in faults],
+                right=sum(injection.ok for injection in faults),
             )
             reports.append(line)
     reports.sort(key=lambda report: report.wall, reverse=True)

@@ -132,14 +132,14 @@ def dashboards(
     rules = api_groups(name, settings, store, FOLDER_UID) if alert_rules else []
     boards = site_dashboards(settings).values()
     results = push(url, token, boards, rules, overwrite=overwrite, dry_run=dry_run)
-    for one in results:
+    for result in results:
         if as_json:
-            fields = {"uid": one.uid, "outcome": one.outcome, "detail": one.detail}
+            fields = {"uid": result.uid, "outcome": result.outcome, "detail": result.detail}
             click.echo(json.dumps(fields))
         else:
-            detail = f" ({one.detail})" if one.detail else ""
-            click.echo(f"{'dry run: ' if dry_run else ''}{one.uid}: {one.outcome}{detail}")
-    return int(any(one.outcome == "conflict" for one in results))
+            detail = f" ({result.detail})" if result.detail else ""
+            click.echo(f"{'dry run: ' if dry_run else ''}{result.uid}: {result.outcome}{detail}")
+    return int(any(result.outcome == "conflict" for result in results))
 
 
 def _token(path: str | None) -> str:
@@ -320,7 +320,7 @@ def _changed_by(api: Any, uid: str) -> str:
     """Return who saved the newest version; empty if Outrider did."""
     answer = api.dashboard_versions.get_dashboard_versions_by_uid(uid)
     versions = answer.get("versions", []) if isinstance(answer, dict) else answer
-    newest: JsonObject = max(versions, key=lambda one: one["version"], default={})
+    newest: JsonObject = max(versions, key=lambda entry: entry["version"], default={})
     if str(newest.get("message", "")).startswith(MESSAGE):
         return ""
     return str(newest.get("createdBy") or "an unknown user")
@@ -373,7 +373,7 @@ def rule_hash(rule: JsonObject) -> str:
     }
     queries = [
         {**_select(query, _QUERY_FIELDS), "model": _select(query["model"], _MODEL_FIELDS)}
-        for query in sorted(rule["data"], key=lambda one: str(one["refId"]))
+        for query in sorted(rule["data"], key=lambda target: str(target["refId"]))
     ]
     text = json.dumps([_select(rule, _RULE_FIELDS), annotations, queries], sort_keys=True)
     return hashlib.sha256(text.encode()).hexdigest()[:16]

@@ -65,7 +65,7 @@ def _row(tag: str, cells: Sequence[str]) -> str:
 
 def _columns(report: Report) -> str:
     columns = report.columns
-    highest = max(one.trained_gpu_hours + one.lost_gpu_hours for one in columns)
+    highest = max(column.trained_gpu_hours + column.lost_gpu_hours for column in columns)
     width = (_WIDTH - _LEFT) / len(columns)
     shapes = [_text(_LEFT - 6, 12, tables.hours(highest), "end")]
     shapes.append(_text(_LEFT - 6, _HEIGHT, "0", "end"))
@@ -83,7 +83,7 @@ def _columns(report: Report) -> str:
 
 
 def _bars(report: Report) -> str:
-    causes = [one for one in report.causes[:_BARS_MAX] if one.gpu_hours > 0]
+    causes = [cause for cause in report.causes[:_BARS_MAX] if cause.gpu_hours > 0]
     shapes = []
     for at, cause in enumerate(causes):
         length = 480 * cause.gpu_hours / causes[0].gpu_hours
@@ -100,8 +100,8 @@ def _svg(label: str, height: int, shapes: list[str]) -> str:
 
 
 def _rect(kind: str, box: tuple[float, float, float, float], hint: str) -> str:
-    place = 'x="{:.1f}" y="{:.1f}" width="{:.1f}" height="{:.1f}"'.format(*box)
-    return f'<rect class="{kind}" {place}><title>{escape(hint)}</title></rect>'
+    geometry = 'x="{:.1f}" y="{:.1f}" width="{:.1f}" height="{:.1f}"'.format(*box)
+    return f'<rect class="{kind}" {geometry}><title>{escape(hint)}</title></rect>'
 
 
 def _text(x: float, y: float, text: str, anchor: str) -> str:

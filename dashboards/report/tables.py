@@ -71,21 +71,28 @@ def notes(report: Report) -> list[str]:
 
 def sections(report: Report) -> list[Section]:
     """Return the tables of a site's report."""
-    figures = ("goodput", "GPU-hours", "lost", "stops", "MTBF")
+    metric_headers = ("goodput", "GPU-hours", "lost", "stops", "MTBF")
     return [
         Section(
             "GPU-hours lost by cause",
             ("cause", "GPU-hours", "times"),
-            [(one.cause, hours(one.gpu_hours), str(one.times)) for one in report.causes],
+            [(cause.cause, hours(cause.gpu_hours), str(cause.times)) for cause in report.causes],
         ),
-        Section("Teams", ("team", *figures), [(one.name, *_row(one)) for one in report.teams]),
-        Section("Jobs", ("job", *figures), [(one.name, *_row(one)) for one in report.jobs]),
+        Section(
+            "Teams", ("team", *metric_headers), [(team.name, *_row(team)) for team in report.teams]
+        ),
+        Section("Jobs", ("job", *metric_headers), [(job.name, *_row(job)) for job in report.jobs]),
         Section(
             "Waiting for repair",
             ("node", "since", "fault", "repair"),
             [
-                (one.node, when(one.begin), one.fault, REPAIRS.get(one.repair, one.repair))
-                for one in report.waiting
+                (
+                    outage.node,
+                    when(outage.begin),
+                    outage.fault,
+                    REPAIRS.get(outage.repair, outage.repair),
+                )
+                for outage in report.waiting
             ],
             "No node waits for a repair.",
         ),
@@ -94,11 +101,11 @@ def sections(report: Report) -> list[Section]:
             ("node", "faults", "last"),
             [
                 (
-                    one.node,
-                    ", ".join(f"{count} x {fault}" for fault, count in one.faults.items()),
-                    when(one.last),
+                    offender.node,
+                    ", ".join(f"{count} x {fault}" for fault, count in offender.faults.items()),
+                    when(offender.last),
                 )
-                for one in report.offenders
+                for offender in report.offenders
             ],
             "No node had more than one incident.",
         ),
@@ -106,8 +113,14 @@ def sections(report: Report) -> list[Section]:
             "False alarms",
             ("incident", "opened", "fault", "subject", "said by"),
             [
-                (one.incident[:8], when(one.opened), one.fault, one.subject, one.false_alarm or "")
-                for one in report.false_alarms
+                (
+                    incident.incident[:8],
+                    when(incident.opened),
+                    incident.fault,
+                    incident.subject,
+                    incident.false_alarm or "",
+                )
+                for incident in report.false_alarms
             ],
         ),
     ]
@@ -116,14 +129,14 @@ def sections(report: Report) -> list[Section]:
 def node_sections(report: NodeReport) -> list[Section]:
     """Return the tables of a node's report."""
     identity = ("gpu", "serial", "model", "uuid", "pci", "vbios", "driver")
-    doubt = "" if report.gpus else " It is not known whether anything reads this on the node."
+    caveat = "" if report.gpus else " It is not known whether anything reads this on the node."
     return [
         Section(
             "GPUs",
             (*identity, "last seen"),
             [
-                (*(str(one.values.get(key, "unknown")) for key in identity), when(one.wall))
-                for one in report.gpus
+                (*(str(entry.values.get(key, "unknown")) for key in identity), when(entry.wall))
+                for entry in report.gpus
             ],
             "The node has not reported its GPUs: that needs an agent that can read NVML.",
         ),
@@ -131,18 +144,18 @@ def node_sections(report: NodeReport) -> list[Section]:
             "Incidents",
             ("incident", "opened", "fault", "explanation"),
             [
-                (one.incident[:8], when(one.opened), one.fault, one.explanation)
-                for one in report.incidents
+                (incident.incident[:8], when(incident.opened), incident.fault, incident.explanation)
+                for incident in report.incidents
             ],
             "No confirmed incident.",
         ),
         Section("Out of service", ("from", "to", "fault"), [*map(_outage_row, report.outages)]),
-        _entries("Xids", report.entries, ("xid", "sxid"), f"No Xid was reported.{doubt}"),
+        _entries("Xids", report.entries, ("xid", "sxid"), f"No Xid was reported.{caveat}"),
         _entries(
-            "ECC errors", report.entries, ("ecc",), f"No count above zero was reported.{doubt}"
+            "ECC errors", report.entries, ("ecc",), f"No count above zero was reported.{caveat}"
         ),
         _entries(
-            "Remapped rows", report.entries, ("row_remap",), f"No remapping was reported.{doubt}"
+            "Remapped rows", report.entries, ("row_remap",), f"No remapping was reported.{caveat}"
         ),
         _entries("Tests", report.entries, ("node_check",), ""),
         _entries("Fans and power supplies", report.entries, ("sensor",), ""),
@@ -203,12 +216,12 @@ def _outage_row(outage: Outage) -> tuple[str, ...]:
 def _entries(name: str, entries: Iterable[NodeEntry], kinds: Sequence[str], empty: str) -> Section:
     rows = [
         (
-            datetime.fromtimestamp(one.wall, UTC).strftime("%Y-%m-%d %H:%M:%S"),
-            "" if one.gpu is None else str(one.gpu),
-            ", ".join(f"{key} {value}" for key, value in one.values.items()),
-            one.text,
+            datetime.fromtimestamp(entry.wall, UTC).strftime("%Y-%m-%d %H:%M:%S"),
+            "" if entry.gpu is None else str(entry.gpu),
+            ", ".join(f"{key} {value}" for key, value in entry.values.items()),
+            entry.text,
         )
-        for one in entries
-        if one.kind in kinds
+        for entry in entries
+        if entry.kind in kinds
     ]
     return Section(name, ("when", "gpu", "values", "text"), rows, empty)
