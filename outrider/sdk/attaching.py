@@ -148,10 +148,10 @@ def next_identity() -> RankIdentity:
     """
     identity = RankIdentity.from_environment()
     earlier = [
-        one
-        for one in runs
-        if not one.not_saved
-        and _without_memory(one.place) == _without_memory(identity.of_run(one.place.run))
+        run
+        for run in runs
+        if not run.not_saved
+        and _without_memory(run.place) == _without_memory(identity.of_run(run.place.run))
     ]
     if not earlier:
         return identity
@@ -159,7 +159,7 @@ def next_identity() -> RankIdentity:
     if last.is_over or last.has_failed:
         last.end(finished=True)
     identity = identity.of_run(last.place.run + (not last.has_failed))
-    return _without_memory(identity) if any(one.is_open for one in earlier) else identity
+    return _without_memory(identity) if any(run.is_open for run in earlier) else identity
 
 
 def _without_memory(identity: RankIdentity) -> RankIdentity:

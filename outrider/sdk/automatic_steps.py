@@ -80,7 +80,7 @@ class AutomaticSteps:
         if attaching.runs:
             self._is_off = True
             return
-        trained = [one for group in optimizer.param_groups for one in group["params"]]
+        trained = [parameter for group in optimizer.param_groups for parameter in group["params"]]
         self._run = attaching.watch(trained)
         self._run.changes.trained = self._trained
         attaching.before_attach.append(self._stop)
@@ -89,7 +89,7 @@ class AutomaticSteps:
 
     def _trained(self) -> list[Any]:
         groups = (group for optimizer in self._optimizers for group in optimizer.param_groups)
-        return [one for group in groups for one in group["params"]]
+        return [parameter for group in groups for parameter in group["params"]]
 
     def _after_optimizer(self, optimizer: Any, *_: Any) -> None:
         self._optimizers[optimizer] = None

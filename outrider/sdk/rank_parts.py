@@ -225,7 +225,7 @@ def _find_device(
 ) -> tuple[CopyDevice, str]:
     """Return the job's device and why its state is not saved; the host's steps stand in for it."""
     try:
-        own = [one for model in state.models.values() for one in model.parameters()]
+        own = [parameter for model in state.models.values() for parameter in model.parameters()]
         return device_of([*own, *trained]), not_saved
     except SnapshotError as error:
         return CpuDevice(), not_saved or str(error)

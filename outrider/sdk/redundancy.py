@@ -142,7 +142,8 @@ class Redundancy:
         self._copy_each_step(needed=needed)
         # Also where this rank copies nothing: its node has to receive.
         first, second = (
-            one.get(self._side.node, "") for one in (found.partners, found.second_partners)
+            partners.get(self._side.node, "")
+            for partners in (found.partners, found.second_partners)
         )
         self._side.set_partners((first, second), found.copies_key)
         if (copier := self.step_copier) is not None:

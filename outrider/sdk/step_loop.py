@@ -347,7 +347,7 @@ class StepLoop:
         self._moving()
 
     def _note_update(self) -> None:
-        may_skip = any(one.may_skip() for one in self._state.optimizers.values())
+        may_skip = any(optimizer.may_skip() for optimizer in self._state.optimizers.values())
         self.changes.optimizer_runs(may_skip=may_skip)
 
     def _moving(self) -> None:
@@ -384,9 +384,13 @@ class StepLoop:
             return
         try:
             parameters = [
-                one for optimizer in self._state.optimizers.values() for one in optimizer.trained()
+                parameter
+                for optimizer in self._state.optimizers.values()
+                for parameter in optimizer.trained()
             ]
-            if all(one.grad is None or _is_finite(one.grad) for one in parameters):
+            if all(
+                parameter.grad is None or _is_finite(parameter.grad) for parameter in parameters
+            ):
                 return  # the script has mended them
             self._diverged = True
             step = self._progress.boundary.step

@@ -69,7 +69,7 @@ class Mark:
         with graph_captures.held_off() as is_free, contextlib.suppress(RuntimeError, ValueError):
             if is_free:
                 pairs = zip(earlier._events, self._events, strict=True)
-                return max(one.seconds(begin, end) for (_, begin), (one, end) in pairs)
+                return max(stream.seconds(begin, end) for (_, begin), (stream, end) in pairs)
         return math.nan
 
     def _ask(self, combine: Callable[[Iterable[bool]], bool], *, unknown: bool) -> bool:
@@ -138,12 +138,12 @@ def device_of(tensors: Iterable[Any]) -> CopyDevice:
     Raises:
         SnapshotError: the SDK cannot tell when this kind of device has finished a step.
     """
-    devices = {one.device for one in tensors if one.device.type not in _WITHOUT_STREAMS}
+    devices = {tensor.device for tensor in tensors if tensor.device.type not in _WITHOUT_STREAMS}
     if not devices:
         return CpuDevice()
     import torch
 
-    kinds = sorted({one.type for one in devices})
+    kinds = sorted({device.type for device in devices})
     module = None
     with contextlib.suppress(RuntimeError):  # torch has no module for this kind
         module = torch.get_device_module(kinds[0])
@@ -151,7 +151,7 @@ def device_of(tensors: Iterable[Any]) -> CopyDevice:
         raise SnapshotError(
             f"the model is on {' and '.join(kinds)}, where the end of a step cannot be seen"
         )
-    return StreamDevice(module, sorted(devices, key=lambda one: one.index))
+    return StreamDevice(module, sorted(devices, key=lambda device: device.index))
 
 
 class CpuDevice:
@@ -239,7 +239,7 @@ class StreamDevice:
     def __init__(self, module: Any, devices: Iterable[Any]) -> None:
         graph_captures.watch()
         self._module = module
-        self._streams = {one: _CopyStream(module, one) for one in devices}
+        self._streams = {device: _CopyStream(module, device) for device in devices}
         self._pinnings: list[Pinning] = []
         self._pinned_bytes: weakref.WeakKeyDictionary[CopyArea, int] = weakref.WeakKeyDictionary()
         self._last_mark = Mark(())
@@ -261,7 +261,7 @@ class StreamDevice:
     def mark(self, *, timed: bool = True) -> Mark:
         if self.is_capturing():  # the event would belong to the graph
             return self._last_mark
-        mark = Mark((one, one.record(timed=timed)) for one in self._streams.values())
+        mark = Mark((stream, stream.record(timed=timed)) for stream in self._streams.values())
         if timed:
             self._last_mark = mark
         return mark
@@ -318,7 +318,9 @@ class StreamDevice:
             stream.order_after_copy()
 
     def finish(self) -> None:
-        if not Mark((one, one.copied) for one in self._streams.values()).wait(_COPY_SECONDS_MAX):
+        if not Mark((stream, stream.copied) for stream in self._streams.values()).wait(
+            _COPY_SECONDS_MAX
+        ):
             raise SnapshotError("the device is not responding: the copy was abandoned")
 
 

@@ -25,7 +25,7 @@ def find_own_state(
         RestoreError: the shard's record cannot be read.
     """
     tree, facts, _ = contents
-    in_shard = {name: tensor_bytes(one) for name, one in tree.get("loop", {}).items()}
+    in_shard = {name: tensor_bytes(tensor) for name, tensor in tree.get("loop", {}).items()}
     is_own = facts.get("slot", identity.slot) == identity.slot
     own = states.find(saved.step, facts.get("held", {})) | (in_shard if is_own else {})
     own = own if in_shard and "end" in own else {}
@@ -34,7 +34,8 @@ def find_own_state(
         position = thaw(end["position"]) if "position" in end else tree.get("data")
         # A replica's schedulers and counters are this rank's too; its generators are not.
         moments = {
-            name: Moment(one.at, {}, one.small) for name, one in read_moments(in_shard).items()
+            name: Moment(moment.at, {}, moment.small)
+            for name, moment in read_moments(in_shard).items()
         }
         moments |= read_moments(own)
     except ValueError as error:

@@ -66,7 +66,7 @@ class Replays:
         stored = record.skipped[-_SKIPS_MAX:]
         fence, done, count = highest([own.fence if own else 0, record.fence, len(stored)], world)
         if count:
-            steps = _from_some([step for one in stored for step in one], 2 * count, world)
+            steps = _from_some([step for steps in stored for step in steps], 2 * count, world)
             self.skipped = list(zip(steps[::2], steps[1::2], strict=True))
         if fence > done:
             numbers = list(own) if own and own.fence == fence else []

@@ -127,7 +127,7 @@ class StateFinder(contextlib.ExitStack):
             self._copies = _copies_in((previous, identity.copies), identity)
         home = self._last.homes.get(identity.slot, "") if self._last.send_every else ""
         keepers = (self._last.keepers, self._last.second_keepers)
-        places = [one.get(identity.slot, "") for one in keepers]
+        places = [keeper_of.get(identity.slot, "") for keeper_of in keepers]
         #: Nodes that may have copies of this slot. A rank that has moved may have lost its own.
         self._places = list(filter(None, [home, *places] if self._copies else [*places, home]))
 
@@ -150,7 +150,10 @@ class StateFinder(contextlib.ExitStack):
             with contextlib.suppress(OSError):
                 remove_holders(self._folder, LAST_HOLDERS)
         found = self._agree(
-            lambda last: self._first_sound((one for one in sets if one.step <= last), "disk"), limit
+            lambda last: self._first_sound(
+                (snapshot for snapshot in sets if snapshot.step <= last), "disk"
+            ),
+            limit,
         )
         if found is None and self._identity.archive:
             found = self._agree(
@@ -168,11 +171,13 @@ class StateFinder(contextlib.ExitStack):
         """
         world = self._identity.world
         sets = self._list()
-        later = [one for one in sets if one.step >= steps.stop]
-        if not on_all_ranks(all(one.fence < fence for one in later), world):
+        later = [snapshot for snapshot in sets if snapshot.step >= steps.stop]
+        if not on_all_ranks(all(snapshot.fence < fence for snapshot in later), world):
             return False
         sound = self._agree(
-            lambda last: self._first_sound((one for one in sets if one.step <= last), "disk"),
+            lambda last: self._first_sound(
+                (snapshot for snapshot in sets if snapshot.step <= last), "disk"
+            ),
             steps.stop - 1,
         )
         if sound is None:  # a job without any snapshot begins again
@@ -202,7 +207,7 @@ class StateFinder(contextlib.ExitStack):
         for _, reason in (*found.damaged, *found.untrusted):
             warn_once(reason, f"snapshot skipped: {reason}")
         if self._facts is not None:
-            self._damaged += [one.reason for one in found.damaged]
+            self._damaged += [damaged.reason for damaged in found.damaged]
         return found.sets
 
     def _agree(self, newest: Callable[[int], SavedState | None], limit: int) -> SavedState | None:
@@ -212,7 +217,7 @@ class StateFinder(contextlib.ExitStack):
 
     def _copies_of(self, steps: range) -> Iterator[SavedState]:
         """Yield this slot's copies of these steps: those at hand, then those that nodes keep."""
-        yield from [one for one in self._copies if one.step in steps]
+        yield from [copy for copy in self._copies if copy.step in steps]
         for place in list(self._places):
             yield from self._fetch(place, steps)
 
@@ -295,7 +300,7 @@ class StateFinder(contextlib.ExitStack):
                 if found := self._of_other_world(snapshot):
                     return self._sound.setdefault(snapshot.folder, found)
                 continue
-            known = [one for one in self._slots if one < snapshot.manifest["world_size"]]
+            known = [slot for slot in self._slots if slot < snapshot.manifest["world_size"]]
             copy = self._same_in_memory(snapshot) if slot in known else None
             why = find_repeated(snapshot, known) if copy else why_unsound(snapshot, known)
             if why is None:
@@ -436,7 +441,10 @@ def _copies_in(files: Iterable[SharedFile], identity: RankIdentity) -> list[Save
                         (label.attempt, SavedState(label.step, "memory", area.view(label)))
                     )
     last = max((attempt for attempt, _ in found), default=0)
-    return sorted((one for attempt, one in found if attempt == last), key=lambda one: -one.step)
+    return sorted(
+        (candidate for attempt, candidate in found if attempt == last),
+        key=lambda snapshot: -snapshot.step,
+    )
 
 
 def newest_sound_step(identity: RankIdentity, previous: SharedFile = "") -> int | None:
@@ -452,18 +460,22 @@ def newest_sound_step(identity: RankIdentity, previous: SharedFile = "") -> int 
         return None
     together = has_process_group(identity.world)
 
-    def is_sound(one: SnapshotSet) -> bool:
-        if one.manifest["world_size"] != identity.world and together:
-            return not _why_share_unsound(one, identity)
-        slots = range(one.manifest["world_size"])
-        return not why_unsound(one, [at for at in slots if at == identity.slot or not together])
+    def is_sound(snapshot: SnapshotSet) -> bool:
+        if snapshot.manifest["world_size"] != identity.world and together:
+            return not _why_share_unsound(snapshot, identity)
+        slots = range(snapshot.manifest["world_size"])
+        return not why_unsound(
+            snapshot, [at for at in slots if at == identity.slot or not together]
+        )
 
     sets = usable_sets(identity.root, identity.job, slot=_only_slot(identity)).sets
     rollback = agreed_rollback(identity)
     step = limit = sys.maxsize if rollback is None else rollback.step
     largest = None
     while step != largest:
-        own = next((one.step for one in sets if one.step <= step and is_sound(one)), -1)
+        own = next(
+            (snapshot.step for snapshot in sets if snapshot.step <= step and is_sound(snapshot)), -1
+        )
         step, largest = extremes(own, identity.world)
     if identity.world == 1 and identity.attempt > 1:
         for copy in _copies_in([previous, identity.copies], identity):

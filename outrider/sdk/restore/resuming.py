@@ -175,7 +175,7 @@ class Resumer:
         owner = contents.facts.get("slot", identity.slot)
         buffers = contents.facts.get("buffers", ())
         has_own_bits = saved.snapshot and saved.snapshot.shard(identity.slot).get("compared")
-        has_statistics = any(one.endswith("running_mean") for one in buffers)
+        has_statistics = any(name.endswith("running_mean") for name in buffers)
         if owner != identity.slot and has_statistics and not has_own_bits:
             self._loop.doubt(
                 f"all ranks have the same batch statistics: rank 0 takes those of rank {owner}, "

@@ -332,7 +332,11 @@ class Copier:
         """Return the newest complete copy of this attempt, or the one of a given step."""
         area = self._area
         labels = area.whole() if area else []
-        own = [one for one in labels if one.attempt == self._attempt and step in (None, one.step)]
+        own = [
+            label
+            for label in labels
+            if label.attempt == self._attempt and step in (None, label.step)
+        ]
         return own[0] if own else None
 
     def drop(self) -> None:
@@ -642,7 +646,7 @@ class Copier:
             earlier.put_into(tree)
         tree["data"] = boundary.data
         small_objects.put_into(tree, boundary.small)
-        tree["loop"] = {name: byte_tensor(one) for name, one in dict(boundary.parts).items()}
+        tree["loop"] = {name: byte_tensor(part) for name, part in dict(boundary.parts).items()}
         facts: ShardFacts = {
             **self._facts(),  # type: ignore[typeddict-item]  # `loss` and `buffers` follow
             "step": boundary.step,

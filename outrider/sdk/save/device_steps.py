@@ -194,10 +194,10 @@ class DeviceSteps:
         return not self._steps or number <= self._before_errors
 
     def _find(self, number: int) -> _Step | None:
-        return next((one for one in self._steps.copy() if one.number == number), None)
+        return next((step for step in self._steps.copy() if step.number == number), None)
 
     def _newest_ended(self) -> int:
-        ended = (one.number for one in reversed(self._steps.copy()) if one.ended.has_passed())
+        ended = (step.number for step in reversed(self._steps.copy()) if step.ended.has_passed())
         return next(ended, self._before_errors)
 
 

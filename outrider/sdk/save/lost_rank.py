@@ -106,7 +106,7 @@ def write_lost_rank(lost: LostRank) -> Path | None:
     _check_within(job_folder(lost.root, lost.job), lost.within)
     with io.FileIO(lost.copy) as file:
         area = CopyArea.open(file)
-    labels = [one for one in area.whole() if one.cause == EACH_STEP]
+    labels = [label for label in area.whole() if label.cause == EACH_STEP]
     if not labels:
         raise SnapshotError(f"there is no copy of rank {lost.slot}")
     spec = SnapshotSpec(
@@ -138,7 +138,7 @@ def main(arguments: str) -> int:
     """Write one lost rank, print the committed snapshot as JSON; return the exit status."""
     given = json.loads(arguments)
     lost = LostRank(
-        **given | {key: tuple(one) for key, one in given.items() if isinstance(one, list)}
+        **given | {key: tuple(value) for key, value in given.items() if isinstance(value, list)}
     )
     try:
         _adopt_umask(Path(lost.root, lost.job))

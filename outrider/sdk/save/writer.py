@@ -271,8 +271,8 @@ def _is_published(entry: ShardEntry, data: memoryview, spec: SnapshotSpec) -> bo
     """Return whether the shared folder has all that a shard has of its rank's own state."""
     tensors, _, start = read_header(data, "copy")
     own = {
-        name.removeprefix("loop/"): data[start:][slice(*one["data_offsets"])].tobytes()
-        for name, one in tensors.items()
+        name.removeprefix("loop/"): data[start:][slice(*entry["data_offsets"])].tobytes()
+        for name, entry in tensors.items()
         if name.startswith("loop/")
     }
     kept = RankStates(spec.folder, entry["slot"]).published(entry["step"], entry.get("held", {}))

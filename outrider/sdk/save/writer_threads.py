@@ -94,14 +94,17 @@ class SnapshotWriter:
         """Return whether an emergency snapshot is being written, and its deadline is not over."""
         now = time.monotonic()
         return any(
-            one.request.cause == "emergency" and now < max(one.until, one.request.deadline)
-            for one in list(self._progress.values())
+            progress.request.cause == "emergency"
+            and now < max(progress.until, progress.request.deadline)
+            for progress in list(self._progress.values())
         )
 
     def progressing(self) -> list[WriteRequest]:
         """Return the requests that are being written and make progress; tell the launcher."""
         now = time.monotonic()
-        found = [one.request for one in list(self._progress.values()) if now < one.until]
+        found = [
+            progress.request for progress in list(self._progress.values()) if now < progress.until
+        ]
         if found and now >= self._note_at:
             self._note_at = now + launcher_notes.WRITING_SECONDS / 2
             launcher_notes.note_writing()
@@ -134,7 +137,7 @@ class SnapshotWriter:
 
         One that is inside torch when the interpreter ends aborts the process.
         """
-        while any(one.is_alive() for one in list(self._computing)):
+        while any(thread.is_alive() for thread in list(self._computing)):
             time.sleep(_POLL_SECONDS)
 
     def _check(self, entry: ShardEntry, data: memoryview) -> None:

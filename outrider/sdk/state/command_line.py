@@ -104,10 +104,12 @@ def compare(saved: Sequence[str], salt: str, arguments: Sequence[Argument]) -> C
     )
     if settings == settings_before:
         pairs = zip(arguments, saved, here, strict=True)
-        return Changes("", list(dict.fromkeys(one.label for one, was, now in pairs if was != now)))
+        return Changes(
+            "", list(dict.fromkeys(argument.label for argument, was, now in pairs if was != now))
+        )
     new = dict.fromkeys(
-        one.label
-        for one, setting in zip(arguments, settings, strict=True)
+        argument.label
+        for argument, setting in zip(arguments, settings, strict=True)
         if setting not in settings_before
     )
     if new:

@@ -100,4 +100,4 @@ class _Reader(pickle.Unpickler):
         return _KNOWN[name]
 
 
-_KNOWN: Final = {one.__name__: one for one in (_rebuild, _item, dict, list, tuple)}
+_KNOWN: Final = {function.__name__: function for function in (_rebuild, _item, dict, list, tuple)}

@@ -38,16 +38,16 @@ class HostValues(NamedTuple):
     def put_into(self, tree: StateDict) -> None:
         """Set a tree of `TrainingState` back to that moment; the job's objects stay as they are."""
         earlier = {
-            id(live): one
+            id(live): value
             for found, stacked in zip(self.places.tensors, self.tensors, strict=True)
-            for live, one in zip(found, stacked, strict=True)
+            for live, value in zip(found, stacked, strict=True)
         }
         plain: dict[int, StateDict] = {}
-        for (state, key), one in zip(self.places.plain, self.plain, strict=True):
-            plain.setdefault(id(state), {})[key] = one
+        for (state, key), plain_value in zip(self.places.plain, self.plain, strict=True):
+            plain.setdefault(id(state), {})[key] = plain_value
 
         def before(table: StateDict) -> StateDict:
-            return {key: earlier.get(id(one), one) for key, one in table.items()}
+            return {key: earlier.get(id(value), value) for key, value in table.items()}
 
         for kind in ("model", "extra"):
             tree[kind] = {name: before(table) for name, table in tree[kind].items()}
@@ -83,7 +83,10 @@ class HostValuesReader:
             places,
             [torch.stack(list(found)) for found in places.tensors],
             [state[key] for state, key in places.plain],
-            {name: list(map(dict, one.inner.param_groups)) for name, one in optimizers.items()},
+            {
+                name: list(map(dict, optimizer.inner.param_groups))
+                for name, optimizer in optimizers.items()
+            },
         )
 
     def _search(self) -> _Places | None:
@@ -92,9 +95,9 @@ class HostValuesReader:
         optimizers = self._state.optimizers.values()
         tables = self._state.module_tensors()
         if tables is None or not all(
-            type(one) is AttachedOptimizer
-            and type(one.inner).state_dict is torch.optim.Optimizer.state_dict
-            for one in optimizers
+            type(optimizer) is AttachedOptimizer
+            and type(optimizer.inner).state_dict is torch.optim.Optimizer.state_dict
+            for optimizer in optimizers
         ):
             return None
         states = [
@@ -103,11 +106,11 @@ class HostValuesReader:
         tensors: dict[Any, list[Any]] = {}
         plain = []
         for table in (*tables, *states):
-            for key, one in table.items():
-                if isinstance(one, int | float | None):
+            for key, value in table.items():
+                if isinstance(value, int | float | None):
                     plain.append((table, key))
-                elif not isinstance(one, torch.Tensor) or (one.is_cpu and one.dim()):
+                elif not isinstance(value, torch.Tensor) or (value.is_cpu and value.dim()):
                     return None
-                elif one.is_cpu:
-                    tensors.setdefault(one.dtype, []).append(one)
-        return _Places(list(tensors.values()), plain, {id(one): one for one in states})
+                elif value.is_cpu:
+                    tensors.setdefault(value.dtype, []).append(value)
+        return _Places(list(tensors.values()), plain, {id(state): state for state in states})

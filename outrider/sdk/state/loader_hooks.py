@@ -43,7 +43,7 @@ def can_observe(loader: Any) -> bool:
 
 def forget(observer: Observer) -> None:
     """Stop calling an observer."""
-    for key in [key for key, one in observers.items() if one is observer]:
+    for key in [key for key, registered in observers.items() if registered is observer]:
         del observers[key]
 
 

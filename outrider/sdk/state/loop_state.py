@@ -97,7 +97,7 @@ class Resume(NamedTuple):
 
 def read_moments(parts: Parts) -> dict[str, Moment]:
     """Return the parts other than `end`. Raises ValueError."""
-    return {name: Moment(*thaw(one)) for name, one in parts.items() if name != "end"}
+    return {name: Moment(*thaw(frozen)) for name, frozen in parts.items() if name != "end"}
 
 
 class LoopState:
@@ -207,7 +207,9 @@ class LoopState:
             "small": self._state.small.capture(),
             "counted_epoch": self.counted_epoch,
             "epoch_count": self._epoch_count,
-            "orders": [one.order for one in self._observers] if self._observers else self.orders,
+            "orders": [observer.order for observer in self._observers]
+            if self._observers
+            else self.orders,
         }
         if (passes := self.passes) is not None:
             end["passes"] = passes.passes
@@ -217,7 +219,7 @@ class LoopState:
             if ahead and ahead[0].position is not None:
                 position, epoch, end["passes"], order, _ = ahead[0]
                 end["orders"] = [order]
-                end["ahead"] = [one.random for one in ahead]
+                end["ahead"] = [moment.random for moment in ahead]
                 is_sure &= ahead[0].passes == ahead[-1].passes
             end["fetches"] = (passes.ahead.depth, passes.ahead.per_step, is_sure)
         if self._counted is not None:
@@ -459,7 +461,7 @@ class LoopState:
             keys |= {key for key in small if key[0] != "extra"}
         self._before_head = None
         self._state.load_small(small, keys)
-        rates = {key: one for key, one in small.items() if key[0] == "optimizer"}
+        rates = {key: frozen for key, frozen in small.items() if key[0] == "optimizer"}
         if not self.framework and _changed(rates, self._state.small.capture()):
             self.doubt(
                 "the script has changed the optimizer's settings since restore(). If that was not "
@@ -519,7 +521,7 @@ class LoopState:
 
 
 def _changed(now: Any, before: Any) -> Any:
-    return {key: one for key, one in now.items() if one != before.get(key)}
+    return {key: frozen for key, frozen in now.items() if frozen != before.get(key)}
 
 
 class StepCount(int):

@@ -36,21 +36,23 @@ _MEGATRON_REFUSED: Final = (
 
 def adapt_optimizer(given: Any) -> list[AttachedOptimizer]:
     """Return the adapter of an optimizer; several for a chain of Megatron's."""
-    for one in wrapper_chain(given):
-        if _class_of(one) == "megatron.ChainedOptimizer":
+    for wrapper in wrapper_chain(given):
+        if _class_of(wrapper) == "megatron.ChainedOptimizer":
             parts = (
                 part
-                for part in one.chained_optimizers
+                for part in wrapper.chained_optimizers
                 if not getattr(part, "is_stub_optimizer", False)
             )
             return [adapter for part in parts for adapter in adapt_optimizer(part)]
-        if _class_of(one).startswith(("deepspeed.", "megatron.")) and hasattr(one, "optimizer"):
-            return [_ADAPTERS.get(_class_of(one), _Unknown)(one)]
+        if _class_of(wrapper).startswith(("deepspeed.", "megatron.")) and hasattr(
+            wrapper, "optimizer"
+        ):
+            return [_ADAPTERS.get(_class_of(wrapper), _Unknown)(wrapper)]
     return [AttachedOptimizer(given)]
 
 
-def _class_of(one: Any) -> str:
-    return f"{type(one).__module__.partition('.')[0]}.{type(one).__name__}"
+def _class_of(value: Any) -> str:
+    return f"{type(value).__module__.partition('.')[0]}.{type(value).__name__}"
 
 
 class PlainAttributes:
@@ -99,8 +101,8 @@ class _WithMasters(AttachedOptimizer):
 
         @functools.wraps(plain)
         def announced(*args: Any, **kwargs: Any) -> Any:
-            for one in calls:
-                one()
+            for callback in calls:
+                callback()
             return plain(*args, **kwargs)
 
         setattr(self.outer, self._first_call, announced)
@@ -109,13 +111,15 @@ class _WithMasters(AttachedOptimizer):
     def state_dict(self) -> StateDict:
         """Pack the state as torch does; the frameworks' own methods move or gather tensors."""
         trained = self.trained()
-        index = {id(one): at for at, one in enumerate(trained)}
+        index = {id(parameter): at for at, parameter in enumerate(trained)}
         state = self.inner.state
         scaler = self._scaler()
         return {
-            "state": {at: state[one] for at, one in enumerate(trained) if one in state},
+            "state": {
+                at: state[parameter] for at, parameter in enumerate(trained) if parameter in state
+            },
             "param_groups": [
-                {**group, "params": [index[id(one)] for one in tensors]}
+                {**group, "params": [index[id(tensor)] for tensor in tensors]}
                 for group, tensors in zip(self.inner.param_groups, self.groups(), strict=False)
             ],
             "loss_scaler": scaler and scaler.state_dict(),
@@ -167,24 +171,28 @@ class _Zero(_DeepSpeed):
         return list(getattr(self.outer, "bit16_groups", None) or self.outer.bf16_groups)
 
     def derived(self) -> list[Any]:
-        return [one for group in self._weights() for one in group]
+        return [parameter for group in self._weights() for parameter in group]
 
     def _ranges(self, weights: list[Any]) -> Iterator[tuple[Any, int, int, int]]:
         """Yield parameter, first value in it, first value in the master, and count."""
-        for one in weights:
-            if (mapping := getattr(one, "_hp_mapping", None)) is not None:
+        for parameter in weights:
+            if (mapping := getattr(parameter, "_hp_mapping", None)) is not None:
                 own = mapping.lp_fragment_address
-                yield one, own.start, mapping.hp_fragment_address.start, own.numel
+                yield parameter, own.start, mapping.hp_fragment_address.start, own.numel
 
     def fragments(self, models: Collection[Any]) -> list[Fragment]:
         if getattr(self.outer, "has_moe_layers", False) or _splits_tensors(self.outer):
             return []  # ranks have different parameters under one name
-        names = {id(one): name for model in models for name, one in model.named_parameters()}
+        names = {
+            id(parameter): name for model in models for name, parameter in model.named_parameters()
+        }
         found = []
         for master, weights in enumerate(self._weights()):
-            for one, start, at, count in self._ranges(weights):
-                if count > 0 and id(one) in names:
-                    found.append(Fragment(names[id(one)], *_whole(one), start, count, master, at))
+            for weight, start, at, count in self._ranges(weights):
+                if count > 0 and id(weight) in names:
+                    found.append(
+                        Fragment(names[id(weight)], *_whole(weight), start, count, master, at)
+                    )
         return found
 
     def _compute_weights(self) -> None:
@@ -223,10 +231,10 @@ class _Zero3(_Zero):
         import torch.distributed as dist
 
         at = 0
-        for one in weights:
-            size = one.partition_numel()
-            start = dist.get_rank(one.ds_process_group) * size
-            yield one, start, at, min(size, one.ds_numel - start)
+        for parameter in weights:
+            size = parameter.partition_numel()
+            start = dist.get_rank(parameter.ds_process_group) * size
+            yield parameter, start, at, min(size, parameter.ds_numel - start)
             at += size
 
     def fragments(self, models: Collection[Any]) -> list[Fragment]:
@@ -234,10 +242,10 @@ class _Zero3(_Zero):
         found = super().fragments(models)
         derived = set(map(id, self.derived()))
         for model in models if found else ():
-            for name, one in model.named_parameters():
-                if id(one) not in derived and hasattr(one, "ds_tensor"):
-                    ((_, start, at, count),) = self._ranges([one])
-                    found.append(Fragment(name, *_whole(one), start, max(0, count), None, at))
+            for name, parameter in model.named_parameters():
+                if id(parameter) not in derived and hasattr(parameter, "ds_tensor"):
+                    ((_, start, at, count),) = self._ranges([parameter])
+                    found.append(Fragment(name, *_whole(parameter), start, max(0, count), None, at))
         return found
 
     def _compute_weights(self) -> None:
@@ -257,14 +265,14 @@ class _Megatron(_WithMasters):
             for option in _MEGATRON_REFUSED:
                 if getattr(config, option, False):
                     return f"Megatron with {option} is not supported"
-        if any(hasattr(one, "device_mesh") for one in self.trained()):
+        if any(hasattr(parameter, "device_mesh") for parameter in self.trained()):
             return "Megatron with torch's FSDP2 is not supported"
         return ""
 
     def _masters(self) -> Iterator[tuple[Any, Any, int]]:
         """Yield parameter, its master, and the parameter's first value that the master has."""
         halves = getattr(self.outer, "float16_groups", ())
-        weights = {id(one.main_param): one for group in halves for one in group}
+        weights = {id(parameter.main_param): parameter for group in halves for parameter in group}
         for master in self.trained():
             yield weights.get(id(master), master), master, 0
 
@@ -275,13 +283,13 @@ class _Megatron(_WithMasters):
         """Use the names and places of Megatron's own distributed checkpoints."""
         blocks: dict[int, list[Any]] = {}
         for model in models:
-            for one in model.sharded_state_dict().values():
-                blocks[id(one.data)] = one.build() if hasattr(one, "build") else [one]
-        index = {id(one): at for at, one in enumerate(self.trained())}
+            for shard in model.sharded_state_dict().values():
+                blocks[id(shard.data)] = shard.build() if hasattr(shard, "build") else [shard]
+        index = {id(parameter): at for at, parameter in enumerate(self.trained())}
         found = []
         for parameter, master, first in self._masters():
             own = blocks.get(id(parameter))
-            if not isinstance(own, list) or not all(one.data.is_contiguous() for one in own):
+            if not isinstance(own, list) or not all(shard.data.is_contiguous() for shard in own):
                 return []
             for block in own:
                 begin = block.data.storage_offset() - parameter.storage_offset()
@@ -317,7 +325,7 @@ class _MegatronDistributed(_Megatron):
                 yield parameter, master, outer._get_model_param_range_map(parameter)["param"].start
 
     def derived(self) -> list[Any]:
-        return [one for buffer in self.outer.buffers for one in buffer.params]
+        return [parameter for buffer in self.outer.buffers for parameter in buffer.params]
 
     def _compute_weights(self) -> None:
         super()._compute_weights()

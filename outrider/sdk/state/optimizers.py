@@ -54,7 +54,7 @@ class AttachedOptimizer:
 
     def trained(self) -> list[Any]:
         """Return the tensors that it changes, in the order of its state."""
-        return [one for group in self.groups() for one in group]
+        return [parameter for group in self.groups() for parameter in group]
 
     def derived(self) -> list[Any]:
         """Return the parameters that are not saved, because `load_state_dict` computes them."""
@@ -80,7 +80,7 @@ class AttachedOptimizer:
         inner = self.inner
         if not has_hooks(inner):
             return f"{type(inner).__name__} has no step hooks, so its updates cannot be seen"
-        if unknown := sum(id(one) not in parameters for one in self.trained()):
+        if unknown := sum(id(parameter) not in parameters for parameter in self.trained()):
             return (
                 f"the optimizer changes {unknown} tensors that are not parameters of the attached "
                 f"model (master copies, or a model that was not attached)"

@@ -326,7 +326,9 @@ class Passes(OrderOnly):
         self._returned = True
         self.ahead.dropped()
         iterator = self._repeat(make, had_begun=saved.position.get("_num_yielded") != 0)
-        self.generators.apply({kind: one for kind, one in saved.random.items() if "loader" in kind})
+        self.generators.apply(
+            {kind: state for kind, state in saved.random.items() if "loader" in kind}
+        )
         return iterator
 
     def _epoch(self) -> int | None:

@@ -47,17 +47,17 @@ class PlainValues:
     def load_state_dict(self, saved: StateDict) -> None:
         """Set the saved items. A key that the script has and the snapshot lacks is left alone."""
         container = self._container
-        items = {key: one for key, one in saved["items"].items() if key not in self._left_out}
+        items = {key: item for key, item in saved["items"].items() if key not in self._left_out}
         has_gaps = self._left_out or list(items) != list(range(len(items)))
         if isinstance(container, list) and not has_gaps:
             _restored(container, list(items.values()))
             return
         present = _items(container)
-        for key, one in items.items():
+        for key, saved_value in items.items():
             if isinstance(container, list) and key not in present:
-                container.append(one)
+                container.append(saved_value)
             else:
-                container[key] = _restored(present.get(key), one)
+                container[key] = _restored(present.get(key), saved_value)
 
 
 def extra_objects(extra: Any) -> dict[str, Any]:
@@ -75,12 +75,12 @@ def extra_objects(extra: Any) -> dict[str, Any]:
     items = _items(extra)
     objects = {}
     left_out = set()
-    for key, one in items.items():
-        if hasattr(one, "state_dict") or is_generator(one):
-            objects[key if isinstance(extra, Mapping) else str(key)] = _with_state_dict(one)
+    for key, item in items.items():
+        if hasattr(item, "state_dict") or is_generator(item):
+            objects[key if isinstance(extra, Mapping) else str(key)] = _with_state_dict(item)
         elif not is_mutable:
             _refuse(f"`extra[{key!r}]`", f"a restore cannot write into a {type(extra).__name__}")
-        elif why := _why_not_plain(one):
+        elif why := _why_not_plain(item):
             _refuse(f"`extra[{key!r}]`", why)
         else:
             continue
@@ -119,10 +119,10 @@ def _refuse(name: str, why: str) -> None:
 def _restored(live: Any, saved: Any) -> Any:
     """Return the saved value, in the live object if that is mutable: the script may hold it."""
     if isinstance(live, dict) and isinstance(saved, dict):
-        items = {key: _restored(live.get(key), one) for key, one in saved.items()}
+        items = {key: _restored(live.get(key), item) for key, item in saved.items()}
         live.clear()
-        for key, one in items.items():
-            live[key] = one
+        for key, saved_value in items.items():
+            live[key] = saved_value
         return live
     if isinstance(live, list | tuple) and isinstance(saved, list | tuple):
         merged = [*map(_restored, live, saved), *saved[len(live) :]]

@@ -210,8 +210,8 @@ class RandomGenerators:
             state["cuda"] = tensor_bytes(self._device.get_state())
         if megatron_tracker() is not None:
             state["megatron"] = freeze(self.save()["megatron"])
-        for index, one in enumerate(self.of_loaders):
-            state[f"loader {index}"] = one.frozen()
+        for index, generator in enumerate(self.of_loaders):
+            state[f"loader {index}"] = generator.frozen()
         return state
 
     def apply(self, state: RandomState) -> None:
@@ -229,9 +229,9 @@ class RandomGenerators:
             elif kind in ("python", "megatron"):
                 states[kind] = thaw(frozen)  # type: ignore[literal-required]
         self.load(states)
-        for index, one in enumerate(self.of_loaders):
+        for index, generator in enumerate(self.of_loaders):
             if frozen := state.get(f"loader {index}", b""):
-                one.load(frozen)
+                generator.load(frozen)
 
     def digests(self) -> dict[str, str]:
         """Return a digest of each generator's state, to find ranks that draw the same numbers."""
@@ -251,7 +251,9 @@ class RandomGenerators:
         """
         self._seed = int.from_bytes(hashlib.blake2b(replica["torch"], digest_size=7).digest())
         self.seed_all(step)
-        shared = {kind: one for kind, one in replica.items() if kind in alike or "loader" in kind}
+        shared = {
+            kind: state for kind, state in replica.items() if kind in alike or "loader" in kind
+        }
         self.apply(shared)
         return self.capture()
 
@@ -267,8 +269,8 @@ class RandomGenerators:
             state["cuda"] = self._device.get_state()
         if (tracker := megatron_tracker()) is not None:
             state["megatron"] = {  # generators where CUDA graphs are used, else their states
-                name: one.get_state() if hasattr(one, "get_state") else one
-                for name, one in tracker.get_states().items()
+                name: generator.get_state() if hasattr(generator, "get_state") else generator
+                for name, generator in tracker.get_states().items()
             }
         return state
 
@@ -286,7 +288,9 @@ class RandomGenerators:
             saved = state["megatron"]
             tracker.set_states(
                 {
-                    name: one.set_state(saved[name]) if hasattr(one, "set_state") else saved[name]
-                    for name, one in tracker.get_states().items()
+                    name: generator.set_state(saved[name])
+                    if hasattr(generator, "set_state")
+                    else saved[name]
+                    for name, generator in tracker.get_states().items()
                 }
             )

@@ -153,15 +153,15 @@ class RankStates:
         return self._find(step, held, [])
 
     def _find(self, step: int, held: Mapping[str, str], found: list[_Entry]) -> Parts:
-        proofs = {proof_of({at: one}) for at, one in held.items()}
+        proofs = {proof_of({at: data}) for at, data in held.items()}
         for proof in proofs:
             with contextlib.suppress(OSError):
                 found += _unpack_all(self._published(self._slot, step, proof).read_bytes())
-        return _parts([one for one in found if one.step == step and one.proof in proofs])
+        return _parts([entry for entry in found if entry.step == step and entry.proof in proofs])
 
     def last_step(self) -> int | None:
         """Return the step that this slot finished last on this node; None: it is not known."""
-        newest = max(self._local(self._path), key=lambda one: one.wall_ns, default=None)
+        newest = max(self._local(self._path), key=lambda entry: entry.wall_ns, default=None)
         if newest is None:
             return None
         with contextlib.suppress(OSError, struct.error), self._path.open("rb") as file:
@@ -180,9 +180,11 @@ class RankStates:
         for path in self._folder.glob(f"{self._job}.*"):
             slot = int(path.suffix[1:])
             by_file: dict[Path, list[_Entry]] = {}
-            for one in self._local(path):
-                if one.step in steps:
-                    by_file.setdefault(self._published(slot, one.step, one.proof), []).append(one)
+            for entry in self._local(path):
+                if entry.step in steps:
+                    by_file.setdefault(self._published(slot, entry.step, entry.proof), []).append(
+                        entry
+                    )
             for target, entries in by_file.items():
                 if slot == self._slot or not target.exists():
                     _write(target, entries)
@@ -210,8 +212,8 @@ class RankStates:
             for path in self._folder.iterdir():
                 with contextlib.suppress(OSError):
                     # Writes through a mapping need not change the time of a file.
-                    times = (one.wall_ns / 1e9 for one in self._local(path))
-                    if path.stat().st_mtime < old and all(one < old for one in times):
+                    times = (entry.wall_ns / 1e9 for entry in self._local(path))
+                    if path.stat().st_mtime < old and all(entry < old for entry in times):
                         path.unlink()
             self._descriptor = os.open(self._path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
             os.ftruncate(self._descriptor, _CELLS * CELL_BYTES)  # drops an earlier device's step
@@ -236,7 +238,9 @@ class RankStates:
 
 
 def _parts(entries: Iterable[_Entry]) -> Parts:
-    return {PARTS[one.part]: one.data for one in sorted(entries, key=lambda one: one.wall_ns)}
+    return {
+        PARTS[entry.part]: entry.data for entry in sorted(entries, key=lambda entry: entry.wall_ns)
+    }
 
 
 def _unpack_all(raw: bytes) -> Iterator[_Entry]:
@@ -252,4 +256,4 @@ def _unpack_all(raw: bytes) -> Iterator[_Entry]:
 
 def _write(path: Path, entries: Iterable[_Entry]) -> None:
     path.parent.mkdir(parents=True, exist_ok=True)
-    files.replace(path, b"".join(one.pack() for one in entries))
+    files.replace(path, b"".join(entry.pack() for entry in entries))

@@ -100,9 +100,13 @@ def _items(value: Any) -> list[Any]:
 def _lacks_scheduler(state: TrainingState) -> bool:
     """Return whether one of torch's schedulers has marked an optimizer, and none is attached."""
     others = state.others
-    if others["scheduler"] or any(hasattr(one, "last_epoch") for one in others["extra"].values()):
+    if others["scheduler"] or any(
+        hasattr(stateful, "last_epoch") for stateful in others["extra"].values()
+    ):
         return False
-    groups = (getattr(one.inner, "param_groups", ()) for one in state.optimizers.values())
+    groups = (
+        getattr(optimizer.inner, "param_groups", ()) for optimizer in state.optimizers.values()
+    )
     return any("initial_lr" in group for each in groups for group in each)
 
 

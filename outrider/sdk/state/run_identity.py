@@ -42,7 +42,7 @@ def describe(
         prefix = "" if len(optimizers) == 1 else f"{name}: "
         settings[f"{prefix}optimizer"] = type(optimizer.inner).__name__
         defaults = _plain(getattr(optimizer.inner, "defaults", {}))
-        settings |= {f"{prefix}{key}": one for key, one in defaults.items()}
+        settings |= {f"{prefix}{key}": value for key, value in defaults.items()}
         for index, group in enumerate(getattr(optimizer.inner, "param_groups", ())[:_GROUPS_MAX]):
             own = _plain({**group, "lr": group.get("initial_lr", group.get("lr"))})
             for key in ("lr", "weight_decay"):
@@ -87,7 +87,7 @@ def differences(saved: RunFacts, here: RunFacts, arguments: Sequence[str]) -> co
 
 
 def _changes_since_format_1(saved: Sequence[str], words: Sequence[str]) -> command_line.Changes:
-    kept = [one for _, one in command_line.kept_words(words)]
+    kept = [word for _, word in command_line.kept_words(words)]
     shortened = [word if len(word) <= _WORD_LENGTH_MAX else _digest(word) for word in kept]
     if rest := shortened[_WORDS_MAX:]:
         shortened[_WORDS_MAX:] = [_digest(" ".join(rest))]
@@ -110,10 +110,12 @@ def _changed(saved: Mapping[str, str], here: Mapping[str, str]) -> Iterator[str]
 def _plain(settings: Mapping[str, Any]) -> dict[str, str]:
     """Return the settings that are numbers: a tensor may be on a device."""
     return {
-        key: repr(tuple(one) if isinstance(one, list) else one)
-        for key, one in settings.items()
+        key: repr(tuple(value) if isinstance(value, list) else value)
+        for key, value in settings.items()
         if key not in _KERNEL_CHOICES
-        and all(isinstance(x, int | float) for x in (one if type(one) in (list, tuple) else [one]))
+        and all(
+            isinstance(x, int | float) for x in (value if type(value) in (list, tuple) else [value])
+        )
     }
 
 

@@ -28,8 +28,12 @@ def own_generators(loader: Any) -> list[Any]:
             found[id(generator)] = generator
         inner = [attributes.get(name) for name in ("sampler", "batch_sampler")]
         inner.append(getattr(attributes.get("dataset"), "_sampler", None))  # Lightning's wrapper
-        holders += [one for one in inner if one is not None and all(one is not x for x in holders)]
-    return [one for one in found.values() if hasattr(one, "get_state")]
+        holders += [
+            holder
+            for holder in inner
+            if holder is not None and all(holder is not x for x in holders)
+        ]
+    return [generator for generator in found.values() if hasattr(generator, "get_state")]
 
 
 class _Sampler:
@@ -110,4 +114,6 @@ def drawing(
     finally:
         vars(holder)[name] = sampler
         if repeats:
-            generators.apply({kind: one for kind, one in before.items() if "loader" not in kind})
+            generators.apply(
+                {kind: state for kind, state in before.items() if "loader" not in kind}
+            )

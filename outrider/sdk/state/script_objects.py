@@ -108,10 +108,10 @@ class _Search:
                     parameter.shape for parameter in parameters if parameter.requires_grad
                 )
             )
-        for one in (*extra, *covered_objects):
-            kind: Kind = "module" if isinstance(one, torch.nn.Module) else "object"
-            self.cover(ScriptObject("", kind, one))
-            for inner in _attributes(one).values():  # such as the module of an average
+        for stateful in (*extra, *covered_objects):
+            kind: Kind = "module" if isinstance(stateful, torch.nn.Module) else "object"
+            self.cover(ScriptObject("", kind, stateful))
+            for inner in _attributes(stateful).values():  # such as the module of an average
                 if issubclass(type(inner), torch.nn.Module):
                     self.cover(ScriptObject("", "module", inner))
 
@@ -140,7 +140,7 @@ class _Search:
         if kind in (list, tuple) or issubclass(kind, dict):
             return "weights" if self._copies_weights(value) else None
         if _has_state_dict(value) and not hasattr(kind, "__iter__"):
-            tensors = [one for one in _leaves(_attributes(value), 2) if not is_generator(one)]
+            tensors = [leaf for leaf in _leaves(_attributes(value), 2) if not is_generator(leaf)]
             return "object" if any(not self._is_known(tensor) for tensor in tensors) else None
         return None
 
@@ -149,12 +149,12 @@ class _Search:
         kind = type(value)
         if kind in (list, tuple):
             if len(value) <= _ITEMS_MAX:
-                yield from ((f"[{index}]", one) for index, one in enumerate(value))
+                yield from ((f"[{index}]", item) for index, item in enumerate(value))
             return
         if issubclass(kind, dict):
             if dict.__len__(value) <= _ITEMS_MAX:
                 items = list(dict.items(value))
-                yield from ((f"[{key!r}]", one) for key, one in items if type(key) in (str, int))
+                yield from ((f"[{key!r}]", item) for key, item in items if type(key) in (str, int))
             return
         if issubclass(kind, _NOT_FOLLOWED) or kind.__module__.startswith("outrider."):
             return
@@ -168,9 +168,11 @@ class _Search:
         elif _has_state_dict(value):  # it answers for its generators; its modules are others'
             module = self._torch.nn.Module
             attributes = {
-                key: one for key, one in attributes.items() if issubclass(type(one), module)
+                key: attribute
+                for key, attribute in attributes.items()
+                if issubclass(type(attribute), module)
             }
-        yield from ((f".{key}", one) for key, one in attributes.items())
+        yield from ((f".{key}", attribute) for key, attribute in attributes.items())
 
     def _copies_weights(self, container: Any) -> bool:
         values = dict.values(container) if isinstance(container, dict) else container

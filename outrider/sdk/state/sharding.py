@@ -34,7 +34,9 @@ def is_data_parallel(module: Any, world: int) -> bool:
     if not has_sharded_parameters(module) or is_tensor_parallel(module):
         return False
     parameters = named_parameters(module).values()
-    return all(is_sharded(one) and one.device_mesh.size() == world for one in parameters)
+    return all(
+        is_sharded(parameter) and parameter.device_mesh.size() == world for parameter in parameters
+    )
 
 
 def is_tensor_parallel(module: Any) -> bool:
@@ -42,11 +44,11 @@ def is_tensor_parallel(module: Any) -> bool:
 
     Dropout must then drop the same ones on these ranks, and torch keeps their generators in step.
     """
-    kinds = {kind.__name__ for one in module.modules() for kind in type(one).__mro__}
+    kinds = {kind.__name__ for submodule in module.modules() for kind in type(submodule).__mro__}
     if "FSDPModule" not in kinds or "ReplicateModule" in kinds:
         return has_sharded_parameters(module)
     return any(
-        [type(one).__name__ for one in parameter.placements] not in _DATA_PARALLEL
+        [type(placement).__name__ for placement in parameter.placements] not in _DATA_PARALLEL
         for parameter in named_parameters(module).values()
         if is_sharded(parameter)
     )
@@ -64,16 +66,18 @@ def list_tensors(module: Any, derived: Collection[int]) -> StateDict:
     """
     # ZeRO-3 keeps this rank's part of a parameter beside it.
     found: StateDict = {
-        name: getattr(one, "ds_tensor", one)
-        for name, one in named_parameters(module).items()
-        if id(one) not in derived
+        name: getattr(parameter, "ds_tensor", parameter)
+        for name, parameter in named_parameters(module).items()
+        if id(parameter) not in derived
     }
-    for prefix, one in module.named_modules():
-        for key, buffer in one._buffers.items():
-            if buffer is not None and key not in one._non_persistent_buffers_set:
+    for prefix, submodule in module.named_modules():
+        for key, buffer in submodule._buffers.items():
+            if buffer is not None and key not in submodule._non_persistent_buffers_set:
                 found[f"{prefix}.{key}" if prefix else key] = buffer
-        if _has_additional_state(one):
-            raise SnapshotError(f"{type(one).__name__} has state beside parameters and buffers")
+        if _has_additional_state(submodule):
+            raise SnapshotError(
+                f"{type(submodule).__name__} has state beside parameters and buffers"
+            )
     for name, tensor in found.items():
         if is_sharded(tensor) and type(tensor._local_tensor).__module__ != "torch":
             kind = type(tensor._local_tensor).__name__
@@ -104,16 +108,16 @@ def drop_gathered(module: Any) -> None:
 
     The next forward pass would use them in place of the parts that are loaded.
     """
-    for one in module.modules():
-        if any(kind.__name__ == "FSDPModule" for kind in type(one).__mro__):
-            one.reshard()
+    for submodule in module.modules():
+        if any(kind.__name__ == "FSDPModule" for kind in type(submodule).__mro__):
+            submodule.reshard()
 
 
 def _own_parameters(module: Any) -> dict[int, Any]:
     """Return `id` of each parameter that FSDP2 has gathered -> the sharded one that is trained."""
     found = {}
-    for one in module.modules():
-        state = one._get_fsdp_state() if hasattr(type(one), "_get_fsdp_state") else None
+    for submodule in module.modules():
+        state = submodule._get_fsdp_state() if hasattr(type(submodule), "_get_fsdp_state") else None
         groups = getattr(state, "_fsdp_param_groups", None)  # earlier versions have one
         for group in groups or filter(None, [getattr(state, "_fsdp_param_group", None)]):
             for each in group.fsdp_params:
@@ -125,7 +129,9 @@ def _own_parameters(module: Any) -> dict[int, Any]:
 def named_parameters(module: Any) -> StateDict:
     """Return a module's parameters; sharded ones also while FSDP2 shows gathered ones instead."""
     own = _own_parameters(module)
-    return {name: own.get(id(one), one) for name, one in module.named_parameters()}
+    return {
+        name: own.get(id(parameter), parameter) for name, parameter in module.named_parameters()
+    }
 
 
 def load_tensors(tensors: Mapping[str, Any], saved: Mapping[str, Any]) -> None:

@@ -29,10 +29,10 @@ class SmallObjects:
         self, others: Mapping[str, Mapping[str, Any]], optimizers: Mapping[str, AttachedOptimizer]
     ) -> None:
         self._objects: dict[tuple[str, str], Any] = {
-            (kind, name): one
+            (kind, name): stateful
             for kind in ("scheduler", "extra")
-            for name, one in others[kind].items()
-            if not hasattr(one, "named_parameters")
+            for name, stateful in others[kind].items()
+            if not hasattr(stateful, "named_parameters")
         }
         for name, optimizer in optimizers.items():
             self._objects["optimizer", name] = _Rates(optimizer)
@@ -40,9 +40,11 @@ class SmallObjects:
     def capture(self) -> SmallValues:
         """Return their states. An object that turns out not to be small is left out for good."""
         values = {}
-        for key, one in self._objects.items():
+        for key, stateful in self._objects.items():
             try:
-                frozen = one.frozen() if type(one) is _Rates else freeze(one.state_dict())
+                frozen = (
+                    stateful.frozen() if type(stateful) is _Rates else freeze(stateful.state_dict())
+                )
             except Exception:  # the copy reads it, and says so if it cannot be saved
                 frozen = b""
             if 0 < len(frozen) <= _BYTES_MAX:
@@ -96,7 +98,7 @@ class _Rates:
             rates = [{key: group[key] for key in _SCHEDULED if key in group} for group in groups]
             self._frozen = freeze(rates)
             # A tensor or a list may change in place.
-            is_fixed = all(type(one) in _IMMUTABLE for values in now for one in values)
+            is_fixed = all(type(value) in _IMMUTABLE for values in now for value in values)
             self._last = now if is_fixed else None
         return self._frozen
 

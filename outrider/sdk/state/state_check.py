@@ -56,7 +56,7 @@ def why_not_saved(models: Iterable[Any], optimizers: Iterable[AttachedOptimizer]
                 if kind.__name__ in _SHARDING_MODULES:
                     return f"the model is sharded by {_SHARDING_MODULES[kind.__name__]}"
         known.update(map(id, named_parameters(model).values()))
-    return next(filter(None, (one.why_not_saved(known) for one in optimizers)), "")
+    return next(filter(None, (optimizer.why_not_saved(known) for optimizer in optimizers)), "")
 
 
 def fingerprint(layout: ShardLayout, buffers: Collection[str]) -> str:

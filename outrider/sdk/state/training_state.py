@@ -70,9 +70,9 @@ class BufferCopies:
         import torch
 
         live = self._live = [module._buffers[key].detach() for module, key in self._buffers]
-        seen = [(one.data_ptr(), one._version) for one in live]
+        seen = [(tensor.data_ptr(), tensor._version) for tensor in live]
         if not self.copies:
-            self.copies = [one.clone() for one in live]
+            self.copies = [tensor.clone() for tensor in live]
             self._seen = seen
             return
         self._steps += 1
@@ -100,7 +100,9 @@ class BufferCopies:
             if not (buffer.is_contiguous() and kept.is_contiguous()):
                 return False
             at = self._steps * _COMPARED_VALUES % buffer.numel()
-            buffer, kept = (one.view(-1)[at : at + _COMPARED_VALUES] for one in (buffer, kept))
+            buffer, kept = (
+                tensor.view(-1)[at : at + _COMPARED_VALUES] for tensor in (buffer, kept)
+            )
         if not buffer.equal(kept):
             self._uncounted.add(index)
         return index in self._uncounted
@@ -153,8 +155,8 @@ class TrainingState:
         self.models = {name: unwrapped(module) for name, module in self.given_models.items()}
         self.optimizers = {
             f"{name}.{index}" if index else name: adapter
-            for name, one in _by_name(optimizer).items()
-            for index, adapter in enumerate(adapt_optimizer(one))
+            for name, given in _by_name(optimizer).items()
+            for index, adapter in enumerate(adapt_optimizer(given))
         }
         self.others = {
             "scheduler": _by_name(scheduler),
@@ -162,9 +164,9 @@ class TrainingState:
             "extra": extra_objects(extra),
         }
         self._counters = {
-            name: PlainAttributes(one, *_ENGINE_COUNTERS)
-            for name, one in self.given_models.items()
-            if type(one).__name__ in _ENGINES
+            name: PlainAttributes(model, *_ENGINE_COUNTERS)
+            for name, model in self.given_models.items()
+            if type(model).__name__ in _ENGINES
         }
         #: Their values at the end of the last step.
         self._counts: StateDict = {}
@@ -230,11 +232,13 @@ class TrainingState:
                 beside the training.
         """
         tensors = {}
-        derived = {id(one) for each in self.optimizers.values() for one in each.derived()}
+        derived = {
+            id(parameter) for each in self.optimizers.values() for parameter in each.derived()
+        }
         for key, module in self._modules().items():
             if any(
-                is_sharded(one) or id(one) in derived or hasattr(one, "ds_tensor")
-                for one in sharding.named_parameters(module).values()
+                is_sharded(parameter) or id(parameter) in derived or hasattr(parameter, "ds_tensor")
+                for parameter in sharding.named_parameters(module).values()
             ):
                 self._in_place.add(key)
                 tensors[key] = sharding.list_tensors(module, derived)
@@ -295,9 +299,9 @@ class TrainingState:
         buffers = {(("model", name), full) for _, _, full, name in self._buffers}
         others: dict[str, dict[int, Any]] = {"model": {}, "extra": {}}
         for key, table in self._tensors.items():
-            for name, one in table.items():
-                if one is not None and id(one) not in trained and (key, name) not in buffers:
-                    others["model" if key[0] == "model" else "extra"][id(one)] = one
+            for name, member in table.items():
+                if member is not None and id(member) not in trained and (key, name) not in buffers:
+                    others["model" if key[0] == "model" else "extra"][id(member)] = member
         self._listed = [
             TensorGroup("trained", list(trained.values())),
             TensorGroup("untrained" if trained else "trained", list(others["model"].values())),
@@ -316,7 +320,7 @@ class TrainingState:
     def _has_other_members(self) -> bool:
         """Return whether a module holds another tensor or submodule than was listed."""
         try:
-            return any(table[key] is not one for table, key, one in self._members)
+            return any(table[key] is not member for table, key, member in self._members)
         except KeyError:
             return True
 
@@ -336,10 +340,10 @@ class TrainingState:
 
     def stamp(self, small: SmallValues, *, samples: bool = True) -> StateStamp:
         """Return the stamp of the step that has just ended, whose small objects are given."""
-        for name, one in self.others["extra"].items():
+        for name, stateful in self.others["extra"].items():
             key = ("extra", name)
             if not (key in small or key in self._tensors or name in self._shares_tensors):
-                self._shares_tensors[name] = _returns_live_tensors(one)
+                self._shares_tensors[name] = _returns_live_tensors(stateful)
         return StateStamp(self.tensor_groups(), samples=samples)
 
     def _fragments_of(self, optimizer: AttachedOptimizer) -> list[Fragment]:
@@ -353,10 +357,10 @@ class TrainingState:
         """Return models, and modules such as averages, by kind and name."""
         objects = {"model": self.models, **self.others}
         return {
-            (kind, name): one
+            (kind, name): stateful
             for kind, named in objects.items()
-            for name, one in named.items()
-            if kind == "model" or hasattr(one, "named_parameters")
+            for name, stateful in named.items()
+            if kind == "model" or hasattr(stateful, "named_parameters")
         }
 
     @property
@@ -382,7 +386,7 @@ class TrainingState:
     @property
     def is_sharded(self) -> bool:
         """Whether this rank has parts of parameters (DTensor) or of their masters only."""
-        partitioned = any(one.is_partitioned for one in self.optimizers.values())
+        partitioned = any(optimizer.is_partitioned for optimizer in self.optimizers.values())
         return partitioned or any(map(sharding.has_sharded_parameters, self.models.values()))
 
     def is_data_parallel(self, world: int) -> bool:
@@ -413,7 +417,7 @@ class TrainingState:
         if megatron_tracker() is not None:
             return "saved"
         models = self.given_models.values()
-        if world == 1 or all(sharding.is_data_parallel(one, world) for one in models):
+        if world == 1 or all(sharding.is_data_parallel(model, world) for model in models):
             return "slot"
         return "saved" if any(map(sharding.is_tensor_parallel, self.models.values())) else "rank"
 
@@ -434,15 +438,24 @@ class TrainingState:
         """
         if not self.others["scaler"]:
             return 0
-        scales = (getattr(one, "_scale", None) for one in self.others["scaler"].values())
+        scales = (getattr(scaler, "_scale", None) for scaler in self.others["scaler"].values())
         return sum(getattr(scale, "_version", 0) for scale in scales)
 
     def trained_count(self) -> int:
         """Return how many values of this rank may get moments; frozen parameters get none."""
-        masters = {id(one) for table in self._masters.values() for one in table.values()}
-        trained = (one for each in self.optimizers.values() for one in each.trained())
-        found = (one for one in trained if one.requires_grad or id(one) in masters)
-        return sum((one._local_tensor if is_sharded(one) else one).numel() for one in found)
+        masters = {
+            id(parameter) for table in self._masters.values() for parameter in table.values()
+        }
+        trained = (parameter for each in self.optimizers.values() for parameter in each.trained())
+        found = (
+            parameter
+            for parameter in trained
+            if parameter.requires_grad or id(parameter) in masters
+        )
+        return sum(
+            (parameter._local_tensor if is_sharded(parameter) else parameter).numel()
+            for parameter in found
+        )
 
     def module_tensors(self) -> list[StateDict] | None:
         """Return the tensors of each module; None: another large object has a state of its own."""
@@ -464,8 +477,8 @@ class TrainingState:
 
     def frozen_count(self) -> int:
         """Return how many of the optimizers' tensors get no gradient."""
-        trained = (one for each in self.optimizers.values() for one in each.trained())
-        return sum(not one.requires_grad for one in trained)
+        trained = (parameter for each in self.optimizers.values() for parameter in each.trained())
+        return sum(not parameter.requires_grad for parameter in trained)
 
     def scheduler_step(self) -> int | None:
         """Return the first scheduler's step count, if it has one."""
@@ -491,7 +504,7 @@ class TrainingState:
         if self._buffers:
             self._buffer_copies.update()
         if self._counters:
-            self._counts = {name: one.state_dict() for name, one in self._counters.items()}
+            self._counts = {name: counter.state_dict() for name, counter in self._counters.items()}
         data = None
         # torchdata would make an iterator, and draw a seed for it.
         if self._data is not None and not _has_no_iterator(self._data):
@@ -516,8 +529,8 @@ class TrainingState:
             tree[kind] = {
                 name: dict(self._tensors[kind, name])
                 if (kind, name) in self._tensors
-                else _state_of(kind, name, one)
-                for name, one in objects.items()
+                else _state_of(kind, name, stateful)
+                for name, stateful in objects.items()
             }
         return tree
 
@@ -530,7 +543,7 @@ class TrainingState:
         tables = [*self._tensors.values(), *self._masters.values()]
         listed = {id(tensor) for table in tables for tensor in table.values()}
         optimizers = self.optimizers.values()
-        if not all(id(one) in listed for each in optimizers for one in each.trained()):
+        if not all(id(parameter) in listed for each in optimizers for parameter in each.trained()):
             self.outdated = True
             raise SnapshotError(
                 "the model has new parameters; they are saved from the next step on"
@@ -573,13 +586,13 @@ class TrainingState:
                 saved = ", ".join(tree[kind]) or "none"
                 attached = ", ".join(objects) or "none"
                 raise RestoreError(f"the snapshot has as {kind}: {saved}; attached are: {attached}")
-            for name, one in objects.items():
+            for name, stateful in objects.items():
                 if name in added:
                     if name != PLAIN and not str(name).startswith(FRAMEWORK_PREFIX):
                         self.not_in_snapshot.append(name)
                     continue
                 try:
-                    self._load_one(kind, name, one, tree[kind][name])
+                    self._load_one(kind, name, stateful, tree[kind][name])
                 except (RuntimeError, ValueError, KeyError, TypeError) as error:
                     reason = " ".join(str(error).split())[:300]
                     raise RestoreError(
@@ -600,30 +613,30 @@ class TrainingState:
         """Set some of the schedulers, learning rates and counters to recorded values."""
         self.small.apply(values, keys, self._load_one)
 
-    def _load_one(self, kind: str, name: str, one: Any, saved: Any) -> None:
+    def _load_one(self, kind: str, name: str, stateful: Any, saved: Any) -> None:
         if (kind, name) in self._in_place:
-            sharding.drop_gathered(one)
+            sharding.drop_gathered(stateful)
             sharding.load_tensors(self._tensors[kind, name], saved)
             return
-        if type(one).__name__ == "OptimizerParamScheduler":
-            one.num_steps = 0  # Megatron's adds the saved steps to those it has
-        one.load_state_dict(saved)
+        if type(stateful).__name__ == "OptimizerParamScheduler":
+            stateful.num_steps = 0  # Megatron's adds the saved steps to those it has
+        stateful.load_state_dict(saved)
 
 
-def _state_of(kind: str, name: str, one: Any) -> Any:
+def _state_of(kind: str, name: str, stateful: Any) -> Any:
     """Return an attached object's state. Raises SnapshotError, or RuntimeError for a new try."""
     try:
-        return one.state_dict()
+        return stateful.state_dict()
     except RuntimeError:  # a dict grew during iteration, or the device has failed
         raise
     except Exception as error:  # the script's own code
         raise SnapshotError(f"`{kind}` ({name}): state_dict() failed: {error!r}") from None
 
 
-def _returns_live_tensors(one: Any) -> bool:
+def _returns_live_tensors(stateful: Any) -> bool:
     """Return whether an object's `state_dict` has tensors, and makes no new ones."""
     try:
-        first, second = (tensors_in([one.state_dict()]) for _ in range(2))
+        first, second = (tensors_in([stateful.state_dict()]) for _ in range(2))
         return bool(first) and [x.data_ptr() for x in first] == [x.data_ptr() for x in second]
     except Exception:  # the copy calls it too, and reports the error
         return False
@@ -635,7 +648,8 @@ def detached(position: Any) -> Any:
         if len(position) > _POSITION_ITEMS_MAX:
             return dict(position)
         return {
-            key: one if type(one) in _IMMUTABLE else detached(one) for key, one in position.items()
+            key: value if type(value) in _IMMUTABLE else detached(value)
+            for key, value in position.items()
         }
     if isinstance(position, bytearray):
         return bytes(position)
@@ -667,9 +681,9 @@ def _has_no_iterator(loader: Any) -> bool:
 def _sampler_of(loader: Any) -> Any:
     attributes = getattr(loader, "__dict__", {})
     batches = attributes.get("batch_sampler")
-    for one in (attributes.get("sampler"), batches, getattr(batches, "sampler", None)):
-        if hasattr(one, "set_epoch") and isinstance(getattr(one, "epoch", None), int):
-            return one
+    for sampler in (attributes.get("sampler"), batches, getattr(batches, "sampler", None)):
+        if hasattr(sampler, "set_epoch") and isinstance(getattr(sampler, "epoch", None), int):
+            return sampler
     return None
 
 
@@ -679,5 +693,5 @@ def _by_name(objects: Any) -> dict[str, Any]:
     if isinstance(objects, Mapping):
         return dict(objects)
     if isinstance(objects, Sequence):
-        return {str(index): one for index, one in enumerate(objects)}
+        return {str(index): item for index, item in enumerate(objects)}
     return {"main": objects}

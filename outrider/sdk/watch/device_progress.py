@@ -80,7 +80,9 @@ class DeviceProgress:
 
     def unfinished(self) -> int | None:
         """Return the first step that the host has ended and the device has not."""
-        return next((one.step for one in self._queued.copy() if isinstance(one, QueuedStep)), None)
+        return next(
+            (queued.step for queued in self._queued.copy() if isinstance(queued, QueuedStep)), None
+        )
 
     def update(self) -> None:
         """Show what the device has finished."""

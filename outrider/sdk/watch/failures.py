@@ -77,14 +77,14 @@ def limit_silence(seconds: int) -> None:
             # The duplicate of another kind of file would stay open.
             if not stat.S_ISSOCK(os.fstat(int(name)).st_mode):
                 continue
-            with socket.socket(fileno=os.dup(int(name))) as one:
-                if one.type == socket.SOCK_STREAM and one.family in (
+            with socket.socket(fileno=os.dup(int(name))) as connection:
+                if connection.type == socket.SOCK_STREAM and connection.family in (
                     socket.AF_INET,
                     socket.AF_INET6,
                 ):
-                    one.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+                    connection.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
                     for option, value in options.items():
-                        one.setsockopt(socket.IPPROTO_TCP, option, value)
+                        connection.setsockopt(socket.IPPROTO_TCP, option, value)
         except OSError:  # already closed
             continue
 

@@ -126,12 +126,12 @@ class OddSteps:
         """Send the figures as text, which is exact and can be NaN."""
         steps = [
             (
-                one.step,
-                None if one.loss is None else repr(one.loss),
-                None if one.norm is None else repr(one.norm),
-                _describe(one.samples, one.position) if one.step >= first else "",
+                step.step,
+                None if step.loss is None else repr(step.loss),
+                None if step.norm is None else repr(step.norm),
+                _describe(step.samples, step.position) if step.step >= first else "",
             )
-            for one in self._steps
+            for step in self._steps
         ]
         self._notify(first, state=state, steps=steps, **data)
 

@@ -152,7 +152,9 @@ class OwnWork:
         """Have the backward pass of a DistributedDataParallel model marked."""
         if self._device.first is not None:
             tensors = sys.modules["torch.nn.parallel.distributed"]._find_tensors(output)
-            if node := next((one.grad_fn for one in tensors if one.grad_fn is not None), None):
+            if node := next(
+                (tensor.grad_fn for tensor in tensors if tensor.grad_fn is not None), None
+            ):
                 node.register_prehook(lambda _: _call(OwnWork._replica_goes_back, None))
 
     def _replica_goes_back(self, _: object) -> None:
@@ -231,11 +233,15 @@ def _seconds(began: Any, ended: _Time) -> float:
 def _structure(models: Collection[Any], trained: Iterable[Any]) -> list[str]:
     """Describe the layers of this rank, in words that do not depend on its place among equals."""
     if not models:
-        return [str(tuple(one.shape)) for one in trained if sharding.is_sharded(one)]
+        return [
+            str(tuple(parameter.shape)) for parameter in trained if sharding.is_sharded(parameter)
+        ]
     named = [pair for model in models for pair in sharding.named_parameters(model).items()]
     # The first FSDP gives each rank other pieces. A DTensor's shape is that of the whole.
     has_shapes = not any("_fsdp_wrapped_module" in name for name, _ in named)
-    return [f"{_DIGITS.sub('', name)}{tuple(one.shape) * has_shapes}" for name, one in named]
+    return [
+        f"{_DIGITS.sub('', name)}{tuple(parameter.shape) * has_shapes}" for name, parameter in named
+    ]
 
 
 def _number(structure: list[str]) -> int:

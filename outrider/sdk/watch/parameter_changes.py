@@ -135,16 +135,16 @@ class ParameterChanges:
 
     def _all_pieces(self) -> list[_Piece]:
         """Return the pieces of all tensors, those of one device together."""
-        tensors = sorted(self.trained(), key=lambda one: str(one.device))
+        tensors = sorted(self.trained(), key=lambda tensor: str(tensor.device))
         if not tensors:
             raise ValueError("no optimizer is known")
         kinds = {"cpu", getattr(self._device.first, "type", "cpu")}
-        if other := {one.device.type for one in tensors} - kinds:
+        if other := {tensor.device.type for tensor in tensors} - kinds:
             raise ValueError(f"the end of a step cannot be seen on {other.pop()}")
         return [
-            _Piece(one, is_whole)
-            for one in tensors
-            for is_whole in ((False, True) if _local(one).numel() > _HEAD_VALUES else (True,))
+            _Piece(tensor, is_whole)
+            for tensor in tensors
+            for is_whole in ((False, True) if _local(tensor).numel() > _HEAD_VALUES else (True,))
         ]
 
     def _read(self) -> None:

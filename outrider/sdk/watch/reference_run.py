@@ -48,5 +48,5 @@ class ReferenceRun:
             warn_once("reference", f"OUTRIDER_REFERENCE is not used, training continues: {error}")
             return
         [points] = runs.values()
-        losses = {one.step: one.loss for one in points if 0 < one.loss < math.inf}
+        losses = {point.step: point.loss for point in points if 0 < point.loss < math.inf}
         self._points = sorted(losses.items())

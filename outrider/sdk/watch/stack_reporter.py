@@ -97,23 +97,27 @@ def format_stack(frame: FrameType | None) -> str:
         calls.append((frame, frame.f_code.co_name))
         frame = frame.f_back
     return "".join(
-        f'  File "{one.f_code.co_filename}", line {one.f_lineno or 0} in {function}\n'
-        for one, function in calls
+        f'  File "{caller.f_code.co_filename}", line {caller.f_lineno or 0} in {function}\n'
+        for caller, function in calls
     )
 
 
 def _callee(frame: FrameType) -> str:
     """Return the name that a frame is calling; empty if it is not in a call."""
     at = frame.f_lasti
-    done = [one for one in dis.get_instructions(frame.f_code) if one.offset <= at]
+    done = [
+        instruction
+        for instruction in dis.get_instructions(frame.f_code)
+        if instruction.offset <= at
+    ]
     if not done or "CALL" not in done[-1].opname or (call := done[-1].positions) is None:
         return ""
     # The callee is the last name loaded by an expression that begins where the call does.
     begins = (call.lineno, call.col_offset)
-    for one in reversed(done):
-        place = one.positions
-        if one.opname in _LOADS and place and (place.lineno, place.col_offset) == begins:
-            return str(one.argval)
+    for earlier in reversed(done):
+        place = earlier.positions
+        if earlier.opname in _LOADS and place and (place.lineno, place.col_offset) == begins:
+            return str(earlier.argval)
     return ""
 
 

@@ -64,7 +64,9 @@ class WorkMarks:
     def place(self, stage: int) -> DevicePlace | None:
         """Return the last mark that the device has passed; None: that is not known."""
         entries = self._entries.copy()
-        passed = bisect.bisect_left(entries, True, key=lambda one: not one.mark.has_passed())
+        passed = bisect.bisect_left(
+            entries, True, key=lambda pending: not pending.mark.has_passed()
+        )
         if not passed:
             return None
         _, marks, step, number, _, is_own_work = entries[passed - 1]
