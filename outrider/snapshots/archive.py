@@ -89,7 +89,9 @@ class Archive:
         with self._open() as (storage, base):
             sizes = _sizes(storage, f"{base}/{step_name(snapshot.step)}")
         shards = snapshot.manifest["shards"]
-        return len({one["file"] for one in shards if sizes.get(one["file"]) != one["bytes"]})
+        return len(
+            {shard["file"] for shard in shards if sizes.get(shard["file"]) != shard["bytes"]}
+        )
 
     def download(self, step: int, slots: Iterable[int], folder: Path) -> SnapshotSet:
         """Download the MANIFEST and the shards of these slots, into a step's folder in `folder`.
@@ -105,7 +107,9 @@ class Archive:
         except MANIFEST_ERRORS as error:
             raise RestoreError(f"{self}/{target.name}/{MANIFEST}: {error}") from None
         wanted = set(slots)
-        for name in {one["file"] for one in snapshot.manifest["shards"] if one["slot"] in wanted}:
+        for name in {
+            shard["file"] for shard in snapshot.manifest["shards"] if shard["slot"] in wanted
+        }:
             self._get(target / name)
         return snapshot
 
@@ -173,7 +177,7 @@ def _sizes(storage: Any, folder: str) -> dict[str, int]:
         listed = storage.ls(folder, detail=True)
     except FileNotFoundError:
         return {}
-    return {PurePosixPath(one["name"]).name: one["size"] for one in listed}
+    return {PurePosixPath(entry["name"]).name: entry["size"] for entry in listed}
 
 
 def _begun(storage: Any, base: str) -> list[int]:

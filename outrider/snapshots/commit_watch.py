@@ -24,7 +24,8 @@ FEW_RANKS: Final = 16
 #: Interval at which the shards that are being written are measured.
 GROWTH_SECONDS: Final = 1.0
 _ERRORS: Final = {
-    one.__name__: one for one in (DifferentStateError, UnknownReplicaError, StaleFenceError)
+    error_type.__name__: error_type
+    for error_type in (DifferentStateError, UnknownReplicaError, StaleFenceError)
 }
 
 

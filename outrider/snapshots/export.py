@@ -88,7 +88,7 @@ class _ShardPlanner(DefaultSavePlanner):  # type: ignore[misc]
         value = self._values[write_item.index.fqn]
         if write_item.type != WriteItemType.BYTE_IO:
             offset = tuple(write_item.index.offset)
-            return next(one.local for one in _parts_of(value) if one.offset == offset)
+            return next(part.local for part in _parts_of(value) if part.offset == offset)
         packed = io.BytesIO()
         torch.save(value, packed)
         return packed
@@ -191,7 +191,7 @@ def _export(snapshot: SnapshotSet, folder: Path, without: tuple[str, ...]) -> in
     _check_whole(checkpoint.entries)
     metadata = Metadata(checkpoint.entries, planner_data=checkpoint.paths)
     writer.finish(metadata, results)
-    return sum(isinstance(one, TensorStorageMetadata) for one in checkpoint.entries.values())
+    return sum(isinstance(entry, TensorStorageMetadata) for entry in checkpoint.entries.values())
 
 
 def export_safetensors(snapshot: SnapshotSet, path: Path) -> int:
@@ -303,11 +303,11 @@ def _named_values(
         prefix = "optimizer" if len(optimizers) == 1 else f"optimizer.{name}"
         if name not in facts.get("parameters", {}):
             raise RestoreError("the snapshot was made by a version that does not name parameters")
-        names = [one.split("/", 2)[-1] for one in facts["parameters"][name]]
+        names = [path.split("/", 2)[-1] for path in facts["parameters"][name]]
         if not all(names):
             raise RestoreError("the optimizer's master copies have no names: use --model-only")
         values[prefix] = {
-            "state": {names[index]: dict(one) for index, one in state["state"].items()},
+            "state": {names[index]: dict(values) for index, values in state["state"].items()},
             "param_groups": [
                 {**group, "params": [names[index] for index in group["params"]]}
                 for group in state["param_groups"]
@@ -355,7 +355,9 @@ def _cut(flat: Any, fragment: Fragment) -> Iterator[TensorPart]:
     start = fragment.start
     while len(values):
         index = [start // stride % length for stride, length in zip(strides, size, strict=True)]
-        axis = next(at for at, one in enumerate(strides) if start % one == 0 and one <= len(values))
+        axis = next(
+            at for at, stride in enumerate(strides) if start % stride == 0 and stride <= len(values)
+        )
         rows = min(len(values) // strides[axis], size[axis] - index[axis])
         count = rows * strides[axis]
         box = values[:count].view(*[1] * axis, rows, *size[axis + 1 :])

@@ -65,12 +65,12 @@ def list_snapshots(
         verify: read every shard.
         values: check with it that the numbers are finite. That needs torch.
     """
-    usable = {one.step: one for one in found.sets}
+    usable = {snapshot.step: snapshot for snapshot in found.sets}
     rejected: dict[int, tuple[State, str]] = {}
-    for one in found.untrusted:
-        rejected[one.step] = "untrusted", one.reason
-    for one in found.damaged:
-        rejected[one.step] = "damaged", one.reason
+    for untrusted in found.untrusted:
+        rejected[untrusted.step] = "untrusted", untrusted.reason
+    for damaged in found.damaged:
+        rejected[damaged.step] = "damaged", damaged.reason
     folders = dict(step_folders(job_folder(root, job)))
     for step in sorted(folders.keys() | rejected.keys(), reverse=True):
         if (snapshot := usable.get(step)) is not None:

@@ -47,7 +47,7 @@ def _recorded_losses(folder: Path) -> list[float]:
     entries = sorted(folder.glob("slot-*.json"))
     for path in entries[-1:] + entries[:1]:
         try:
-            losses = [float(one) for one in json.loads(path.read_bytes())["losses"]]
+            losses = [float(loss) for loss in json.loads(path.read_bytes())["losses"]]
         except (OSError, ValueError, KeyError, TypeError):
             continue
         if any(losses) and all(map(math.isfinite, losses)):

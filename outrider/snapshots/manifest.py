@@ -303,7 +303,7 @@ def build_manifest(
         "data": first["data"],
         "sampler_epoch": first["sampler_epoch"],
         "rng": first["rng"],
-        "rng_kinds": sorted({one for entry in found.values() for one in entry["rng_kinds"]}),
+        "rng_kinds": sorted({kind for entry in found.values() for kind in entry["rng_kinds"]}),
         "scheduler_step": first["scheduler_step"],
         "scaler": first["scaler"],
         "ranks": [found[slot]["rank"] if slot in found else slot for slot in range(world)],
@@ -351,7 +351,7 @@ def _classes(known: Mapping[int, Records]) -> dict[int, int]:
 
     Slots without a common record count as different.
     """
-    common = set.intersection(*(set(one) for one in known.values()))
+    common = set.intersection(*(set(kinds) for kinds in known.values()))
     if not common:
         return {slot: slot for slot in known}
     step = max(common)
@@ -371,5 +371,7 @@ def _differing(found: dict[int, ShardEntry], classes: Mapping[int, int]) -> set[
 def _compared(entry: ShardEntry) -> tuple[Any, dict[str, str]]:
     """Return the data's position, and the checksums without those of the buffers."""
     buffers = {BUFFERS, *entry.get("buffers", ())}
-    checksums = {name: one for name, one in entry["checksums"].items() if name not in buffers}
+    checksums = {
+        name: checksum for name, checksum in entry["checksums"].items() if name not in buffers
+    }
     return entry.get("position", entry["data"]), checksums

@@ -33,7 +33,7 @@ class _SomeSlots(Sequence[Any]):
 def write_index(folder: Path, manifest: Mapping[str, Any], sealed: bytes) -> None:
     """Write the index of a MANIFEST, whose file will have the bytes `sealed`. Raises OSError."""
     keys = [key for key in BY_SLOT if key in manifest]
-    head = {key: one for key, one in manifest.items() if key not in keys}
+    head = {key: value for key, value in manifest.items() if key not in keys}
     rows = zip(*(manifest[key] for key in keys), strict=True)
     table = slot_table.dumps({"manifest": head, "columns": keys}, rows)
     files.replace(folder / _NAME.format(seal_of(sealed)), table)

@@ -252,7 +252,7 @@ def _complete_newest(spec: SnapshotSpec, found: dict[int, dict[int, ShardEntry]]
             if same := infos[slot].drawn.items() & infos[owner].drawn.items():
                 manifest["shards"][slot]["same_random"] = sorted(kind for kind, _ in same)
         return _link(spec, step, manifest)
-    raise next((one for one in errors if isinstance(one, UnknownReplicaError)), errors[0])
+    raise next((error for error in errors if isinstance(error, UnknownReplicaError)), errors[0])
 
 
 def _records_of(spec: SnapshotSpec, entry: ShardEntry) -> replicas.Records:

@@ -162,7 +162,7 @@ def _read(path: Path) -> RankRecords:
                 rack=str(table.get("rack", "")),
                 copies_at=str(table.get("copies_at", "")),
                 always_copy=bool(table.get("always_copy")),
-                drawn={str(kind): str(one) for kind, one in table.get("drawn", {}).items()},
+                drawn={str(kind): str(digest) for kind, digest in table.get("drawn", {}).items()},
                 send_every=int(table.get("send_every", 1)),
                 partners=int(table.get("partners", 1)),
             ),
@@ -174,9 +174,11 @@ def _read(path: Path) -> RankRecords:
 def shared_position(data: Any) -> Any:
     """Return a data position without values that belong to one rank only."""
     if isinstance(data, Mapping):
-        return {key: shared_position(one) for key, one in data.items() if key not in _RANK_SPECIFIC}
+        return {
+            key: shared_position(item) for key, item in data.items() if key not in _RANK_SPECIFIC
+        }
     if type(data) in (list, tuple):
-        return type(data)(shared_position(one) for one in data)
+        return type(data)(shared_position(item) for item in data)
     return data
 
 
@@ -191,14 +193,14 @@ def compare(job_folder: Path, world: int) -> Holders:
         found.append(read_rank(job_folder, slot))
         if not found[-1].held:
             raise UnknownReplicaError(f"rank {slot} has not recorded its state")
-    common = set.intersection(*(set(one.held) for one in found))
+    common = set.intersection(*(set(member.held) for member in found))
     if not common:
         raise UnknownReplicaError("the ranks recorded their states at different steps")
     step = max(common)
     groups: dict[str, list[int]] = {}
-    for slot, one in enumerate(found):
-        groups.setdefault(one.held[step], []).append(slot)
-    nodes = {one.info.node: one.info for one in found}
+    for slot, report in enumerate(found):
+        groups.setdefault(report.held[step], []).append(slot)
+    nodes = {member.info.node: member.info for member in found}
     first = [0] * world
     lost_with_node = False
     for slots in groups.values():
@@ -208,25 +210,25 @@ def compare(job_folder: Path, world: int) -> Holders:
         lost_with_node |= len(slots) == 1 or (len(nodes) > 1 and on_one_node)
     # If one state has to be copied, then all: a snapshot needs copies of the same step.
     copied = frozenset(first) if lost_with_node else frozenset[int]()
-    if any(one.info.always_copy for one in found):
+    if any(member.info.always_copy for member in found):
         copied = frozenset(range(world))
-    racks = {name: one.rack for name, one in nodes.items()}
+    racks = {name: info.rack for name, info in nodes.items()}
     partners = choose_partners(racks) if copied else {}
-    wants_two = partners and all(one.partners > 1 for one in nodes.values())
+    wants_two = partners and all(info.partners > 1 for info in nodes.values())
     second = choose_partners(racks, other_than=partners) if wants_two else {}
 
     def keepers(of: Mapping[str, str]) -> dict[int, str]:
         return {slot: nodes[of[found[slot].info.node]].copies_at for slot in copied if of}
 
-    every = max(one.info.every for one in found)
-    send_every = max(one.info.send_every for one in found) if partners else 0
+    every = max(member.info.every for member in found)
+    send_every = max(member.info.send_every for member in found) if partners else 0
     return Holders(
         step=step,
         first=tuple(first),
         copied=copied,
         every=every,
         send_every=send_every if send_every > every else 0,
-        nodes={slot: one.info.node for slot, one in enumerate(found) if partners},
+        nodes={slot: member.info.node for slot, member in enumerate(found) if partners},
         partners=partners,
         keepers=keepers(partners),
         second_partners=second,
@@ -260,19 +262,23 @@ def choose_partners(
     # This one always leaves the rack, unless that has more than half of the nodes.
     by_rack = sorted(range(count), key=rack.__getitem__)
     for shift in range(count // 2, count // 2 + (2 if other_than else 1)):
-        pairings.append({one: by_rack[(at + shift) % count] for at, one in enumerate(by_rack)})
+        pairings.append({node: by_rack[(at + shift) % count] for at, node in enumerate(by_rack)})
     if other_than:
         taken = [other_than[node] for node in nodes]
-        pairings = [one for one in pairings if all(nodes[one[at]] != taken[at] for at in one)]
+        pairings = [
+            pairing
+            for pairing in pairings
+            if all(nodes[pairing[at]] != taken[at] for at in pairing)
+        ]
 
     def shared(pairing: Mapping[int, int]) -> tuple[int, int, int]:
         return (
-            sum(rack[one] == rack[other] for one, other in pairing.items()),
-            sum(math.gcd(one - other, count) > 1 for one, other in pairing.items()),
-            sum(2 * one // count == 2 * other // count for one, other in pairing.items()),
+            sum(rack[index] == rack[other] for index, other in pairing.items()),
+            sum(math.gcd(index - other, count) > 1 for index, other in pairing.items()),
+            sum(2 * index // count == 2 * other // count for index, other in pairing.items()),
         )
 
-    return {nodes[one]: nodes[other] for one, other in min(pairings, key=shared).items()}
+    return {nodes[index]: nodes[other] for index, other in min(pairings, key=shared).items()}
 
 
 def find_substitutes(

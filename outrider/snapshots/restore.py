@@ -121,7 +121,7 @@ def usable_sets(root: Path | str, job: str, *, slot: int | None = None) -> Snaps
                 f"{record.fence} began: not trusted"
             )
             untrusted.append(RejectedSet(step, reason))
-    newest = max((one.step for one in sets), default=-1)
+    newest = max((snapshot.step for snapshot in sets), default=-1)
     for step, fence in sorted(record.sets, reverse=True):
         path = job_folder(root, job) / step_name(step) / MANIFEST
         if step <= newest or path.exists() or is_retired(job_folder(root, job), step):

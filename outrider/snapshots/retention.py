@@ -89,14 +89,14 @@ def check_and_prune(root: Path, job: str, *, keep: int, values: bool) -> list[Sn
     """
     found = usable_sets(root, job)
     before = list(list_snapshots(root, job, found, verify=True, values=values))
-    for one in before:
-        if one.state == "damaged" and one.folder:
-            mark_unsound(Path(one.folder), one.problem)
-        elif one.state == "sound":
-            (Path(one.folder) / UNSOUND).unlink(missing_ok=True)
+    for snapshot in before:
+        if snapshot.state == "damaged" and snapshot.folder:
+            mark_unsound(Path(snapshot.folder), snapshot.problem)
+        elif snapshot.state == "sound":
+            (Path(snapshot.folder) / UNSOUND).unlink(missing_ok=True)
     prune(root, job, read_fence(root, job).fence, keep=keep)
     left = {step for step, _ in step_folders(job_folder(root, job))}
-    return [one for one in before if one.folder and one.step not in left]
+    return [snapshot for snapshot in before if snapshot.folder and snapshot.step not in left]
 
 
 def _is_sound(step: int, folder: Path, record: FenceRecord) -> bool:

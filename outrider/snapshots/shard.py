@@ -360,7 +360,7 @@ def read_shard(source: Path | memoryview, without: Collection[str] = ()) -> Shar
                 name: tensor_view(data, start, entry).clone() for name, entry in entries.items()
             }
         table = json.loads(metadata)
-        tree = {key: one for key, one in table["tree"].items() if key not in without}
+        tree = {key: value for key, value in table["tree"].items() if key not in without}
         return ShardContents(_decode(tree, tensors), table["facts"], tensors)
     except (OSError, ValueError, KeyError, TypeError, struct.error) as error:
         raise RestoreError(f"{where}: not a complete shard: {error}") from None
@@ -468,7 +468,7 @@ def part_offset(shape: Any, mesh: Any, placements: Any) -> tuple[int, ...]:
     # The function by which torch's distributed checkpoint finds the same offsets.
     from torch.distributed.tensor._utils import compute_local_shape_and_global_offset
 
-    if any(one.is_partial() for one in placements):
+    if any(placement.is_partial() for placement in placements):
         raise ValueError("a DTensor with partial sums cannot be saved")
     return tuple(compute_local_shape_and_global_offset(shape, mesh, placements)[1])
 

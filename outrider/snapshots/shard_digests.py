@@ -63,10 +63,12 @@ def shard_digests(data: memoryview, kind: str | None = None) -> ShardDigests:
         groups[group].update(data[start + low : start + high])
     if start + at != len(data):
         raise RestoreError("not a complete shard: its tensors do not fill it")
-    found = {name: str(one) for name, one in sorted(groups.items())}
+    found = {name: str(digest) for name, digest in sorted(groups.items())}
     whole = _of([digest(data[:start], kind), found], kind)
     found.pop("own", None)
-    state = _of([{key: one for key, one in table["tree"].items() if key not in _OWN}, found], kind)
+    state = _of(
+        [{key: value for key, value in table["tree"].items() if key not in _OWN}, found], kind
+    )
     found.pop("other", None)
     return ShardDigests(_KIND + whole, found, state)
 

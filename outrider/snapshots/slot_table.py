@@ -19,7 +19,7 @@ def dumps(head: object, rows: Iterable[object]) -> bytes:
     bodies = [_json(row) for row in rows]
     width = max(map(len, bodies), default=0)
     seed = zlib.crc32(first)
-    return first + b"".join(_line(one.ljust(width), seed ^ at) for at, one in enumerate(bodies))
+    return first + b"".join(_line(body.ljust(width), seed ^ at) for at, body in enumerate(bodies))
 
 
 class SlotTable:

@@ -116,10 +116,10 @@ def _step_with(earlier: list[SnapshotSet], slot: int, checksums: Mapping[str, st
     """
     if not any(name.startswith("optimizer/") for name in checksums):
         return None
-    for one in earlier:
-        has_slot = slot < one.manifest["world_size"]
-        if has_slot and one.shard(one.owner(slot)).get("checksums") == checksums:
-            return one.step
+    for snapshot in earlier:
+        has_slot = slot < snapshot.manifest["world_size"]
+        if has_slot and snapshot.shard(snapshot.owner(slot)).get("checksums") == checksums:
+            return snapshot.step
     return None
 
 
@@ -140,7 +140,7 @@ def why_not_finite(facts: ShardFacts, data: memoryview, *, moments: bool = False
     loss = facts.get("loss", 0.0)
     if not math.isfinite(loss):
         return f"the loss of step {facts['step']} is {loss}"
-    buffers = (one for one in facts.get("buffers", ()) if not one.endswith(_STATISTICS))
+    buffers = (name for name in facts.get("buffers", ()) if not name.endswith(_STATISTICS))
     name = not_finite(data, "model/", frozenset(buffers)) or not_finite(data, "masters/")
     if name is None and moments:
         name = not_finite(data, "optimizer/", infinite=True)
