@@ -165,7 +165,7 @@ class CheckpointUse:
             self._is_starting = False
             listed = {folder, os.path.dirname(folder)} if in_checkpoint else {folder}
             looks = self._looked.get(path, set()).union(
-                *(self._listed.get(one, ()) for one in listed)
+                *(self._listed.get(name, ()) for name in listed)
             )
             if not all(_only_removes(*look) for look in looks):
                 self._record(Evidence.LOOKS, path)
@@ -221,7 +221,7 @@ def _actions(statement: ast.stmt) -> set[str]:
     """Return the names of the functions that a statement calls; "" stands for anything else."""
     match statement:
         case ast.If(body=body, orelse=orelse) | ast.For(body=body, orelse=orelse):
-            return {name for one in (*body, *orelse) for name in _actions(one)}
+            return {name for statement in (*body, *orelse) for name in _actions(statement)}
         case ast.Expr(ast.Call(ast.Name(name) | ast.Attribute(attr=name))):
             return {name}
         case _:

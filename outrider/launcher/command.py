@@ -395,7 +395,11 @@ def make_options(given: Arguments, environment: dict[str, str]) -> "LaunchOption
     preflight_options = _words(given["preflight_options"], "--preflight-options")
     if preflight_options and not given["preflight"]:
         raise InputError("needs --preflight", key="--preflight-options")
-    join = tuple(parts.parse_endpoint(one, "--join") for one in given["join"].split(",") if one)
+    join = tuple(
+        parts.parse_endpoint(endpoint, "--join")
+        for endpoint in given["join"].split(",")
+        if endpoint
+    )
     shown = given["local_ranks_filter"]
     preload = _preload(given["preload"], kind, given["script"])
     secret_file, secrets = _given_secrets(given["secret_file"] or "")
@@ -495,7 +499,7 @@ def _local_ranks(shown: str | None, redirects: str) -> frozenset[int] | None:
     if not shown:
         return None
     try:
-        return frozenset(int(one) for one in shown.split(","))
+        return frozenset(int(rank) for rank in shown.split(","))
     except ValueError:
         raise InputError(
             f"{shown!r} is not a list of numbers", key="--local-ranks-filter"

@@ -535,7 +535,11 @@ class CoordinatorLink:
             return
         for number, seconds in enumerate(REQUEST_WAITS_SECONDS, start=1):
             await asyncio.sleep(seconds)
-            others = [(one.address, one.port) for one in self._layout.members if one.node != lost]
+            others = [
+                (member.address, member.port)
+                for member in self._layout.members
+                if member.node != lost
+            ]
             members = list(dict.fromkeys([(self._options.address, self.port), *others]))
             script = spare_script(
                 self._options,

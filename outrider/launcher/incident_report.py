@@ -71,19 +71,19 @@ class IncidentReport:
 
     async def report(self) -> None:
         """Report what has changed since the last call."""
-        for one in reversed(await asyncio.to_thread(self._fetch)):
-            name = f"incident {one.incident} ({one.fault})"
-            if one.incident not in self._opened:
-                if one.state in ("suspected", "refuted"):
+        for incident in reversed(await asyncio.to_thread(self._fetch)):
+            name = f"incident {incident.incident} ({incident.fault})"
+            if incident.incident not in self._opened:
+                if incident.state in ("suspected", "refuted"):
                     continue
-                self._opened.add(one.incident)
-                self._say(f"{name} opened: {one.explanation}")
-                is_hang = one.fault in HANGS and one.state not in _ENDED
+                self._opened.add(incident.incident)
+                self._say(f"{name} opened: {incident.explanation}")
+                is_hang = incident.fault in HANGS and incident.state not in _ENDED
                 if is_hang and (lines := await self._describe_hang()):
                     self._say("\n".join(lines))
-            if one.state in _ENDED and one.incident not in self._ended:
-                self._ended.add(one.incident)
-                self._say(f"{name} ended: {one.state}")
+            if incident.state in _ENDED and incident.incident not in self._ended:
+                self._ended.add(incident.incident)
+                self._say(f"{name} ended: {incident.state}")
 
     def _fetch(self) -> list[_Incident]:
         """Return the newest incidents, from the first witness that answers."""

@@ -283,6 +283,10 @@ def _count_gpus(environment: Mapping[str, str]) -> int:
     for name in ("CUDA_VISIBLE_DEVICES", "HIP_VISIBLE_DEVICES", "ROCR_VISIBLE_DEVICES"):
         if name in environment:
             return len(
-                [one for one in environment[name].split(",") if one.strip() not in ("", "-1")]
+                [
+                    device
+                    for device in environment[name].split(",")
+                    if device.strip() not in ("", "-1")
+                ]
             )
     return len([name for name in os.listdir("/dev") if re.fullmatch(r"nvidia\d+", name)])

@@ -267,7 +267,11 @@ class Launcher:
 
     async def _describe_hang(self) -> list[str]:
         """Ask the running ranks for their stacks, and compare them."""
-        paths = {one.rank: _stack_file(one) for one in self._ranks.values() if one.code is None}
+        paths = {
+            process.rank: _stack_file(process)
+            for process in self._ranks.values()
+            if process.code is None
+        }
         if not paths or self._ending is not None:
             return []
         for path in paths.values():
