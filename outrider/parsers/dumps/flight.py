@@ -323,7 +323,7 @@ def _by_name(
         names.update(zip(sorted(ids, key=int), sorted(free, key=int), strict=True))
     elif "0" not in names.values():
         names.setdefault("0", "0")
-    return {names[key]: one for key, one in status.items() if key in names}
+    return {names[key]: group_status for key, group_status in status.items() if key in names}
 
 
 def _call(entry: dict[Any, Any]) -> Call | None:

@@ -266,7 +266,9 @@ class _JsonExport:
             if isinstance(record, dict)
         ]
         # Stores answer with the newest record first, or stream by stream.
-        records.sort(key=lambda one: str(next((one[key] for key in _TIMES if key in one), "")))
+        records.sort(
+            key=lambda record: str(next((record[key] for key in _TIMES if key in record), ""))
+        )
         return "\n".join(filter(None, map(message_of, records))).encode("utf-8", "replace")
 
     @classmethod

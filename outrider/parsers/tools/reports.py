@@ -349,8 +349,8 @@ def _dcgm_results(test: dict[str, Any], lines: Iterator[int]) -> Iterator[Field]
             continue
         warnings = result.get("warnings") or []
         said = [
-            str(one.get("warning", "") if isinstance(one, dict) else one)
-            for one in (warnings if isinstance(warnings, list) else [warnings])
+            str(warning.get("warning", "") if isinstance(warning, dict) else warning)
+            for warning in (warnings if isinstance(warnings, list) else [warnings])
         ]
         number = next(
             (result[key] for key in ("entity_id", "gpu_id", "gpu_ids") if key in result), ""

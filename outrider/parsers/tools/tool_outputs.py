@@ -183,8 +183,12 @@ def read_tools(text: str) -> Iterator[Field]:
         )
     known = re.compile("|".join([_BETWEEN, *(tool.lines for tool in tools if tool.lines)]))
     yield from smi_table_fields(text)
-    for one in (reading for reading in of_amd if reading.celsius is not None):
-        yield Field(f"rocm-smi {one.name}: {one.celsius} C", one.line, gpu=one.gpu)
+    for gpu_reading in (reading for reading in of_amd if reading.celsius is not None):
+        yield Field(
+            f"rocm-smi {gpu_reading.name}: {gpu_reading.celsius} C",
+            gpu_reading.line,
+            gpu=gpu_reading.gpu,
+        )
     rows = text.split("\n")
     doubt = _doubt_of_amd(of_amd)
     if "dcgmi diag" in names and not re.search(r"\+-+\+-+\+", text[text.rfind("Pass") :]):

@@ -170,7 +170,7 @@ def _with_reasons(block: bytes, records: Records, year: int, book: MessageBook) 
             groups = {"message": said[:_REASON_CHARS_MAX]}
             reason = make_record("reason", lines[at][:LINE_CHARS_MAX], groups, year)
             added.append((at, _as_warning(reason, said, known.get(at), year, book)))
-    return sorted(records + added, key=lambda one: one[0])
+    return sorted(records + added, key=lambda entry: entry[0])
 
 
 def _as_warning(

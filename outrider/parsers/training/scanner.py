@@ -156,7 +156,7 @@ class Scanner:
         form = line.translate(_NO_DIGITS)
         gates = self._gates.get(form)
         if gates is None:
-            gates = _without_repeats([one for literal, one in _BARE_GATES if literal in form])
+            gates = _without_repeats([gate for literal, gate in _BARE_GATES if literal in form])
             if len(self._gates) < _FORMS_MAX:
                 self._gates[form] = gates
         return gates
