@@ -23,7 +23,7 @@ class HostNames:
         known = self._by_label.get(label, [])
         if name in known:
             return name
-        same = [one for one in known if not domain or _split(one)[1] in ("", domain)]
+        same = [host for host in known if not domain or _split(host)[1] in ("", domain)]
         return same[0] if len(same) == 1 else None
 
 

@@ -48,8 +48,8 @@ def shape_of(kind: Any) -> Shape:
 def unknown_keys(raw: Any, shape: Shape, path: str = "") -> Iterator[tuple[str, str]]:
     """Yield (path, hint) of all keys that a shape does not have, in file order."""
     if isinstance(shape, list) and isinstance(raw, list):
-        for index, one in enumerate(raw):
-            yield from unknown_keys(one, shape[0], f"{path}[{index}]")
+        for index, item in enumerate(raw):
+            yield from unknown_keys(item, shape[0], f"{path}[{index}]")
     elif isinstance(shape, dict) and isinstance(raw, dict):
         for name, value in raw.items():
             here = f"{path}.{name}" if path else str(name)

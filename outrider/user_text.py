@@ -33,8 +33,8 @@ def encoding_of(start: bytes) -> str | None:
             return encoding
     if _decodes(start, "utf-8"):
         return "utf-8-sig"
-    runs = (one for one in _NOT_ASCII.finditer(start) if one.end() < len(start))
-    is_chinese = all(len(one[0]) % 2 == 0 for one in runs) and _decodes(start, "gb18030")
+    runs = (match for match in _NOT_ASCII.finditer(start) if match.end() < len(start))
+    is_chinese = all(len(match[0]) % 2 == 0 for match in runs) and _decodes(start, "gb18030")
     return "gb18030" if is_chinese else None
 
 
@@ -71,13 +71,16 @@ def is_too_deep(data: object) -> bool:
     """Return whether decoded JSON or TOML has more than `NESTING_MAX` levels."""
     level = [data]
     for _ in range(NESTING_MAX):
-        parts = (one.values() if isinstance(one, dict) else one for one in _containers(level))
+        parts = (
+            container.values() if isinstance(container, dict) else container
+            for container in _containers(level)
+        )
         level = [value for part in parts for value in part]
     return bool(_containers(level))
 
 
 def _containers(values: list[object]) -> list[dict[object, object] | list[object]]:
-    return [one for one in values if isinstance(one, dict | list)]
+    return [value for value in values if isinstance(value, dict | list)]
 
 
 def _decodes(start: bytes, encoding: str) -> bool:

@@ -203,7 +203,9 @@ def _show(root: Path, job: str | None, *, as_json: bool, verify: bool) -> int:
             click.echo(f"outrider: {listing.fence_damage}", err=True)
         found += list_snapshots(root, name, listing, verify=verify, values=verify and _has_torch())
     _print(found, as_json=as_json, empty="no snapshots")
-    return int(damaged or any(one.problem for one in found if one.state != "incomplete"))
+    return int(
+        damaged or any(snapshot.problem for snapshot in found if snapshot.state != "incomplete")
+    )
 
 
 def _jobs(root: Path, job: str | None) -> list[str]:
@@ -221,8 +223,8 @@ def _has_torch() -> bool:
 
 def _print(found: list[SnapshotStatus], *, as_json: bool, empty: str) -> None:
     if as_json:
-        for one in found:
-            click.echo(json.dumps(one._asdict()))
+        for snapshot in found:
+            click.echo(json.dumps(snapshot._asdict()))
         return
     if not found:
         click.echo(empty)
@@ -231,21 +233,21 @@ def _print(found: list[SnapshotStatus], *, as_json: bool, empty: str) -> None:
     for name in ("job", "step", "saved", "cause", "shards", "size", "state"):
         right = name in ("step", "shards", "size")
         table.add_column(name, justify="right" if right else "left", no_wrap=True)
-    for one in found:
-        saved = one.saved_at
+    for snapshot in found:
+        saved = snapshot.saved_at
         table.add_row(
-            Text(one.job),
-            str(one.step),
+            Text(snapshot.job),
+            str(snapshot.step),
             "" if saved is None else datetime.fromtimestamp(saved).strftime("%Y-%m-%d %H:%M:%S"),
-            Text(str(one.cause)),
-            str(one.shards or ""),
-            _size(one.size_bytes) if one.size_bytes else "",
-            one.state,
+            Text(str(snapshot.cause)),
+            str(snapshot.shards or ""),
+            _size(snapshot.size_bytes) if snapshot.size_bytes else "",
+            snapshot.state,
         )
     Terminal().print(table)
-    for one in found:
-        if one.problem:
-            click.echo(f"{one.job} step {one.step}: {one.problem}")
+    for snapshot in found:
+        if snapshot.problem:
+            click.echo(f"{snapshot.job} step {snapshot.step}: {snapshot.problem}")
 
 
 def _size(size_bytes: float) -> str:

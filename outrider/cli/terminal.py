@@ -27,7 +27,10 @@ class Terminal(Console):
 
     def print(self, *objects: Any, **options: Any) -> None:
         """Print as rich does, which would cut the cells of a wide table."""
-        fitted = (self._fit(one) if isinstance(one, Table) else one for one in objects)
+        fitted = (
+            self._fit(renderable) if isinstance(renderable, Table) else renderable
+            for renderable in objects
+        )
         super().print(*fitted, **options)
 
     def _fit(self, table: Table) -> RenderableType:

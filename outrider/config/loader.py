@@ -160,9 +160,9 @@ class _Loader:
             return self.build(kind, raw, path)
         if (struct := _element(kind)) is not None:
             if typing.get_origin(kind) is tuple and isinstance(raw, list):
-                return tuple(self.build(struct, one, (*path, i)) for i, one in enumerate(raw))
+                return tuple(self.build(struct, item, (*path, i)) for i, item in enumerate(raw))
             if typing.get_origin(kind) is dict and isinstance(raw, dict):
-                return {name: self.build(struct, one, (*path, name)) for name, one in raw.items()}
+                return {name: self.build(struct, item, (*path, name)) for name, item in raw.items()}
         try:
             return msgspec.convert(raw, kind, strict=True)
         except msgspec.ValidationError as error:
@@ -180,7 +180,7 @@ def _split_key(message: str, fields: Iterable[str]) -> tuple[KeyPath, str]:
     if match := _NAMED_KEY.match(message):
         first, *rest = re.findall(r"""\[\d+\]|"[^"]+"|[\w-]+""", match[1])
         if first in fields:
-            inner = (int(one[1:-1]) if one[0] == "[" else one.strip('"') for one in rest)
+            inner = (int(part[1:-1]) if part[0] == "[" else part.strip('"') for part in rest)
             return (first, *inner), message[match.end() :]
     return (), message
 

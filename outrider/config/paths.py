@@ -50,8 +50,8 @@ def path_fields(struct: type[msgspec.Struct]) -> dict[str, str]:
         types = [field.type]
         if typing.get_origin(field.type) is tuple:
             types += typing.get_args(field.type)
-        for one in types:
-            if (kind := path_kind(one)) is not None:
+        for member_type in types:
+            if (kind := path_kind(member_type)) is not None:
                 found[field.name] = kind
     return found
 
@@ -70,7 +70,7 @@ def path_kind(annotation: Any) -> str | None:
 
 def _resolve(value: str | tuple[str, ...], kind: str, folder: Path) -> str | tuple[str, ...]:
     if isinstance(value, tuple):
-        return tuple(str(_resolve(one, kind, folder)) for one in value)
+        return tuple(str(_resolve(item, kind, folder)) for item in value)
     if not value or (kind == _PROGRAM and "/" not in value):
         return value
     return os.path.normpath(folder / value) if not os.path.isabs(value) else value

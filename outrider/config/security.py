@@ -122,7 +122,7 @@ class SecuritySection(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_
     def __post_init__(self) -> None:
         if self.enroll_account and not (self.node_key_file and self.enroll_account.count("/") == 1):
             raise ValueError("enroll_account must be NAMESPACE/NAME, and needs node_key_file")
-        groups = any(one.viewer_groups or one.operator_groups for one in self.parties())
+        groups = any(party.viewer_groups or party.operator_groups for party in self.parties())
         if groups and not (self.proxy.addresses or self.proxy.secret_file):
             raise ValueError("groups need proxy.addresses or proxy.secret_file")
 
@@ -158,13 +158,13 @@ class SecuritySection(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_
             return AgentCredential(self.agent_tokens()[0], self.heartbeat_keys())
         path = Path(self.node_credential_file)
         credentials = read_credentials(path)
-        own = [one for one in credentials if one.node == node]
+        own = [credential for credential in credentials if credential.node == node]
         if not own:
             text = f"has no credential of {node}: {outrider_command('enroll', node)}"
-            if len(names := {one.node for one in credentials}) == 1:
+            if len(names := {credential.node for credential in credentials}) == 1:
                 text += f"; if this machine is {names.pop()}, give that name with --node"
             raise InputError(text, file=str(path))
-        newest = max(own, key=lambda one: one.generation)
+        newest = max(own, key=lambda credential: credential.generation)
         return AgentCredential(newest.token, (newest.heartbeat_key,), newest.generation, newest)
 
     def service_token(self) -> str:
@@ -264,7 +264,7 @@ def read_private_lines(path: Path) -> tuple[str, ...]:
 
 def credential_lines(credentials: Iterable[NodeCredential]) -> str:
     """Return the contents of a `node_credential_file`."""
-    return "".join(f"{one.to_line()}\n" for one in credentials)
+    return "".join(f"{credential.to_line()}\n" for credential in credentials)
 
 
 def _generation() -> int:

@@ -159,7 +159,9 @@ class WitnessSection(Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
         groups: dict[str, list[str]] = {}
         for member in self.members:
             groups.setdefault(member.vantage or member.address, []).append(member.name)
-        local = all(not one.vantage and one.address.startswith("127.") for one in self.members)
+        local = all(
+            not member.vantage and member.address.startswith("127.") for member in self.members
+        )
         if local and len(self.members) > 1:
             return {"this machine": [member.name for member in self.members]}
         return {vantage: names for vantage, names in groups.items() if len(names) > 1}

@@ -215,9 +215,9 @@ def _any_of(names: list[str]) -> str:
 
 
 def _inner_struct(annotation: Any) -> type[msgspec.Struct] | None:
-    for one in (annotation, *typing.get_args(annotation)):
-        if isinstance(one, type) and issubclass(one, msgspec.Struct):
-            return one
+    for candidate in (annotation, *typing.get_args(annotation)):
+        if isinstance(candidate, type) and issubclass(candidate, msgspec.Struct):
+            return candidate
     return None
 
 

@@ -39,8 +39,8 @@ def attach(accelerator: Any, *, data: Any = None, steps_done: int = 0, **options
     has_position = getattr(data, "use_stateful_dataloader", False)
     hooks = list(accelerator._save_model_state_pre_hook.values())
     of_hooks = _objects_of_hooks(hooks, accelerator)
-    objects = {str(index): one for index, one in enumerate(accelerator._custom_objects)}
-    objects |= {FRAMEWORK_PREFIX + name: _OnItsDevice(one) for name, one in of_hooks.items()}
+    objects = {str(index): custom for index, custom in enumerate(accelerator._custom_objects)}
+    objects |= {FRAMEWORK_PREFIX + name: _OnItsDevice(state) for name, state in of_hooks.items()}
     extra = FrameworkExtra(objects, options.pop("extra", None))
     run: Run = outrider.attach(
         model=accelerator._models,
@@ -239,7 +239,9 @@ class _OtherLoaders:
     def states(self) -> list[LoaderState]:
         """Return all that is to be recorded: this object, and the loaders' own generators."""
         found = (
-            one for loader in self._loaders() for one in own_generators(loader.base_dataloader)
+            generator
+            for loader in self._loaders()
+            for generator in own_generators(loader.base_dataloader)
         )
         return [self, *map(TorchState, found)]
 
@@ -248,11 +250,11 @@ class _OtherLoaders:
         return freeze_plain(
             [
                 (
-                    int(one.iteration),
-                    not getattr(one.base_dataloader, "_initial_iter_for_state_dict", False),
-                    one in one.gradient_state.dataloader_references,
+                    int(loader.iteration),
+                    not getattr(loader.base_dataloader, "_initial_iter_for_state_dict", False),
+                    loader in loader.gradient_state.dataloader_references,
                 )
-                for one in self._loaders()
+                for loader in self._loaders()
             ]
         )
 
@@ -279,9 +281,9 @@ class _OtherLoaders:
 
     def _loaders(self) -> list[Any]:
         return [
-            one
-            for one in self._prepared
-            if one is not self._training and hasattr(one, "base_dataloader")
+            prepared
+            for prepared in self._prepared
+            if prepared is not self._training and hasattr(prepared, "base_dataloader")
         ]
 
 

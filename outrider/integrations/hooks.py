@@ -59,7 +59,7 @@ class LoopSteps:
     def __init__(self, run: Run, models: Iterable[Any], schedulers: Iterable[Any] = ()) -> None:
         self._run = run
         self._is_open = False
-        self._schedulers = {id(one): one for one in schedulers}
+        self._schedulers = {id(scheduler): scheduler for scheduler in schedulers}
         #: Those that were not called yet since the update.
         self._awaited: set[int] = set()
         for model in models:

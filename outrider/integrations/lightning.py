@@ -93,7 +93,7 @@ class OutriderCallback(Callback):  # type: ignore[misc]
         self._run = outrider.attach(
             model=trainer.strategy.model,
             optimizer=list(trainer.optimizers),
-            scheduler=[one.scheduler for one in trainer.lr_scheduler_configs],
+            scheduler=[config.scheduler for config in trainer.lr_scheduler_configs],
             scaler=getattr(trainer.precision_plugin, "scaler", None),
             data=loops,
             extra=FrameworkExtra(objects, self._extra),

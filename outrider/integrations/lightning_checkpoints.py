@@ -128,7 +128,7 @@ class _Owner:
     def _changes_to(self, checkpoint: StateDict) -> StateDict:
         """Return the keys that `on_save_checkpoint` sets, or adds to Lightning's dicts."""
         before = dict(checkpoint)
-        sections = {key: set(one) for key, one in before.items() if isinstance(one, dict)}
+        sections = {key: set(value) for key, value in before.items() if isinstance(value, dict)}
         self.owner.on_save_checkpoint(*self._hook_arguments, checkpoint)
         changed = {
             key: _LIVE_WEIGHTS if value is before["state_dict"] else value
@@ -155,9 +155,13 @@ class CheckpointStates:
         self._later = callbacks[callbacks.index(ends_step) + 1 :]
         candidates = {"module": trainer.lightning_module, "data module": trainer.datamodule}
         candidates |= {f"callback {callback.state_key}": callback for callback in callbacks}
-        owners = {key: _Owner(trainer, one) for key, one in candidates.items() if one is not None}
+        owners = {
+            key: _Owner(trainer, candidate)
+            for key, candidate in candidates.items()
+            if candidate is not None
+        }
         self._owners = {
-            key: one for key, one in owners.items() if one.has_state_dict or one.has_hooks
+            key: owner for key, owner in owners.items() if owner.has_state_dict or owner.has_hooks
         }
         for owner in self._owners.values():
             if isinstance(owner.owner, _CHANGE_OPTIMIZERS):

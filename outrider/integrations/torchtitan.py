@@ -72,9 +72,9 @@ class _Position:
 
     def state_dict(self) -> Mapping[str, Any]:
         """Return both."""
-        return {name: one.state_dict() for name, one in self._parts.items()}
+        return {name: part.state_dict() for name, part in self._parts.items()}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Set both."""
-        for name, one in self._parts.items():
-            one.load_state_dict(state[name])
+        for name, part in self._parts.items():
+            part.load_state_dict(state[name])

@@ -230,7 +230,8 @@ class _Callback(TrainerCallback):  # type: ignore[misc]
             scheduler=trainer.lr_scheduler,
             scaler=getattr(trainer.accelerator, "scaler", None),
             extra=FrameworkExtra(
-                {FRAMEWORK_PREFIX + name: one for name, one in objects.items()}, self._extra
+                {FRAMEWORK_PREFIX + name: stateful for name, stateful in objects.items()},
+                self._extra,
             ),
             **with_seed(self._options, args.seed),
         )
@@ -249,9 +250,9 @@ class _Callback(TrainerCallback):  # type: ignore[misc]
                 self._name_what_starts_over(args, evaluations, is_stream=steps is None)
             return
         self.undo.close()
-        for one in (*trainer.callback_handler.callbacks, control):
-            if isinstance(one, ExportableState):  # the next checkpoint fails without an entry
-                state.stateful_callbacks.setdefault(type(one).__name__, one.state())
+        for callback in (*trainer.callback_handler.callbacks, control):
+            if isinstance(callback, ExportableState):  # the next checkpoint fails without an entry
+                state.stateful_callbacks.setdefault(type(callback).__name__, callback.state())
         state.compute_steps(args, state.max_steps)  # intervals may be shares of all steps
         with self.kept:
             restored = self._run.restore_found(self.restores, self.previous)

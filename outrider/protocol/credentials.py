@@ -179,7 +179,7 @@ class NodeKeys:
         known = self._derived.get(node)
         if known is not None and self._revoked.get(node, 0) < generation == known[0]:
             return known[2]
-        return tuple(one.heartbeat_key for one in self._candidates(node, generation))
+        return tuple(credential.heartbeat_key for credential in self._candidates(node, generation))
 
     def wrapped_launcher_keys(self, token: str, shared_keys: Sequence[bytes]) -> bytes | None:
         """Return the launcher keys, wrapped for a token's node; None: it is no node's token.

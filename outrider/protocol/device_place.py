@@ -27,7 +27,7 @@ class DevicePlace(NamedTuple):
 
     def line(self) -> str:
         """Return it as text."""
-        return f"Device: {' '.join(str(int(one)) for one in self)}\n"
+        return f"Device: {' '.join(str(int(field)) for field in self)}\n"
 
 
 def read_place(lines: Iterable[str]) -> DevicePlace | None:

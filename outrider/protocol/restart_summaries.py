@@ -105,9 +105,9 @@ def _summary(run: list[Signal]) -> Signal:
         return first
     data = {
         "kind": first.kind,
-        "ranks": [one.rank for one in run],
-        "times": [one.t for one in run],
-        "processes": [one.process for one in run],
+        "ranks": [summary.rank for summary in run],
+        "times": [summary.t for summary in run],
+        "processes": [summary.process for summary in run],
         **columns(run),
     }
     return msgspec.structs.replace(first, kind=RANKS, rank=None, process=None, data=data)

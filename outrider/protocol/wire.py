@@ -285,7 +285,7 @@ def decode_orders(body: bytes) -> list[Order]:
     try:
         return _order_decoder.decode(body)
     except msgspec.ValidationError:
-        return [_decode_order(one) for one in msgspec.json.decode(body, type=list[msgspec.Raw])]
+        return [_decode_order(raw) for raw in msgspec.json.decode(body, type=list[msgspec.Raw])]
 
 
 class _Numbered(msgspec.Struct):

@@ -85,22 +85,26 @@ def show(config: Path | None, keys: tuple[str, ...], is_all: bool, as_json: bool
     """
     found = settings(config)
     for wanted in keys:
-        if not any(_is_within(one.key, wanted) for one in found):
-            known = {one.key.partition(".")[0] for one in found} | {one.key for one in found}
+        if not any(_is_within(setting.key, wanted) for setting in found):
+            known = {setting.key.partition(".")[0] for setting in found} | {
+                setting.key for setting in found
+            }
             raise InputError(f"no such key; {hint(wanted, sorted(known))}", key=wanted)
     if keys:
-        found = [one for one in found if any(_is_within(one.key, wanted) for wanted in keys)]
-    shown = [one for one in found if is_all or keys or one.line is not None]
+        found = [
+            setting for setting in found if any(_is_within(setting.key, wanted) for wanted in keys)
+        ]
+    shown = [setting for setting in found if is_all or keys or setting.line is not None]
     if as_json:
-        for one in shown:
-            click.echo(json.dumps(one._asdict()))
+        for setting in shown:
+            click.echo(json.dumps(setting._asdict()))
         return 0
     if config is None:
         click.echo("no configuration file: give --config, or run `outrider config init`", err=True)
-    width = min(60, max((len(_text(one)) for one in shown), default=0))
-    for one in shown:
-        origin = "default" if one.line is None else f"{config}:{one.line}"
-        click.echo(f"{_text(one):{width}}  # {origin}")
+    width = min(60, max((len(_text(setting)) for setting in shown), default=0))
+    for setting in shown:
+        origin = "default" if setting.line is None else f"{config}:{setting.line}"
+        click.echo(f"{_text(setting):{width}}  # {origin}")
     if len(shown) < len(found):
         click.echo(f"{len(found) - len(shown)} other keys have their defaults: --all", err=True)
     return 0
@@ -127,12 +131,14 @@ def _values(value: Any, path: KeyPath) -> Iterator[tuple[KeyPath, Any]]:
         # Not `msgspec.structs.fields`, which reads the types again for each node.
         for name, key in zip(value.__struct_fields__, value.__struct_encode_fields__, strict=True):
             yield from _values(getattr(value, name), (*path, key))
-    elif isinstance(value, tuple) and any(isinstance(one, msgspec.Struct) for one in value):
-        for index, one in enumerate(value):
-            yield from _values(one, (*path, index))
-    elif isinstance(value, dict) and any(isinstance(one, msgspec.Struct) for one in value.values()):
-        for name, one in value.items():
-            yield from _values(one, (*path, name))
+    elif isinstance(value, tuple) and any(isinstance(item, msgspec.Struct) for item in value):
+        for index, item in enumerate(value):
+            yield from _values(item, (*path, index))
+    elif isinstance(value, dict) and any(
+        isinstance(item, msgspec.Struct) for item in value.values()
+    ):
+        for name, item in value.items():
+            yield from _values(item, (*path, name))
     else:
         yield path, msgspec.to_builtins(value)
 

@@ -341,8 +341,10 @@ def _address(name: str, *, is_only: bool) -> str | None:
         found = socket.getaddrinfo(name, None, type=socket.SOCK_STREAM)
     except OSError:
         return None
-    addresses = (str(one[4][0]) for one in found)
-    usable = (one for one in addresses if is_only or not ipaddress.ip_address(one).is_loopback)
+    addresses = (str(entry[4][0]) for entry in found)
+    usable = (
+        address for address in addresses if is_only or not ipaddress.ip_address(address).is_loopback
+    )
     return next(usable, None)
 
 

@@ -8,7 +8,7 @@ _REFUSED = re.compile(r"q=0(\.0{0,3})?")
 
 def accepts_gzip(accept_encoding: str) -> bool:
     """Return whether the value of `Accept-Encoding` allows gzip."""
-    codings = (one.partition(";") for one in accept_encoding.lower().split(","))
+    codings = (encoding.partition(";") for encoding in accept_encoding.lower().split(","))
     weights = {name.strip(): weight.strip() for name, _, weight in codings}
     weight = weights.get("gzip", weights.get("*"))
     return weight is not None and not _REFUSED.fullmatch(weight)

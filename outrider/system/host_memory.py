@@ -65,7 +65,7 @@ def is_in_memory(folder: Path, proc: Path = Path("/proc")) -> bool:
     """Return whether the files in a folder are kept in the machine's memory."""
     real = folder.resolve()
     above = [mount for mount in reversed(_mounts(proc)) if real.is_relative_to(mount.point)]
-    nearest = max(above, key=lambda one: len(one.point.parts), default=None)
+    nearest = max(above, key=lambda mount: len(mount.point.parts), default=None)
     return nearest is not None and nearest.kind in _FILE_SYSTEMS_IN_MEMORY
 
 

@@ -287,11 +287,13 @@ def _load_client(ca_file: str) -> tuple[ssl.SSLContext, Validity | None]:
     except (OSError, ssl.SSLError) as error:
         raise InputError(f"holds no certificate: {_reason(error)}", file=ca_file) from None
     context.minimum_version = ssl.TLSVersion.TLSv1_2
-    periods = [validity_of(one) for one in context.get_ca_certs()] if ca_file else []
+    periods = (
+        [validity_of(certificate) for certificate in context.get_ca_certs()] if ca_file else []
+    )
     if not periods:
         return context, None
-    first = min(one.not_before for one in periods)
-    last = max(one.not_after for one in periods)
+    first = min(period.not_before for period in periods)
+    last = max(period.not_after for period in periods)
     return context, Validity(first, last)
 
 
@@ -321,8 +323,8 @@ def _test_handshake(context: ssl.SSLContext, cert_file: str, host: str | None = 
         except ssl.SSLWantReadError:
             continue
     own = validity_of(client.getpeercert())
-    others = [validity_of(one) for one in client_side.get_ca_certs()]
-    return Validity(own.not_before, min(one.not_after for one in (own, *others)))
+    others = [validity_of(certificate) for certificate in client_side.get_ca_certs()]
+    return Validity(own.not_before, min(period.not_after for period in (own, *others)))
 
 
 def _reason(error: OSError) -> str:

@@ -209,10 +209,10 @@ def tree(fleet: Fleet) -> "Tree":
             isolated.discard(part[1])
 
     def uppers(vertex: Vertex) -> list[Vertex]:
-        return sorted(one for one in graph.successors(vertex) if one[0] == "spine")
+        return sorted(upper for upper in graph.successors(vertex) if upper[0] == "spine")
 
     def add_switch(parent: "Tree", vertex: Vertex) -> None:
-        others = [one[1] for one in uppers(vertex)[1:]]
+        others = [upper[1] for upper in uppers(vertex)[1:]]
         also = f", also below {_shorten(compress(others))}" if others else ""
         kind = _kind_name(vertex, graph.nodes[vertex].get("tier", 0))
         branch = parent.add(_label(f"{kind} {vertex[1]}: {_nodes(below[vertex])}{also}"))
@@ -221,9 +221,9 @@ def tree(fleet: Fleet) -> "Tree":
             if lower[0] in ("switch", "spine") and uppers(lower)[0] == vertex:
                 add_switch(branch, lower)
 
-    network = sorted(one for one in graph if one[0] in ("switch", "spine"))
-    tops = [one for one in network if not uppers(one)]
-    for vertex in sorted(tops, key=lambda one: (-graph.nodes[one]["tier"], one)):
+    network = sorted(vertex for vertex in graph if vertex[0] in ("switch", "spine"))
+    tops = [vertex for vertex in network if not uppers(vertex)]
+    for vertex in sorted(tops, key=lambda vertex: (-graph.nodes[vertex]["tier"], vertex)):
         add_switch(root, vertex)
     for kind in ("rail", "rack", "power"):
         _add_kind(
@@ -231,7 +231,7 @@ def tree(fleet: Fleet) -> "Tree":
         )
     mounts = (vertex for vertex in graph if vertex[0] == "mount")
     _add_kind(
-        root, "mounts", {mount: {one[1] for one in graph.predecessors(mount)} for mount in mounts}
+        root, "mounts", {mount: {user[1] for user in graph.predecessors(mount)} for mount in mounts}
     )
     if isolated:
         root.add(_label(f"without known dependencies: {_nodes(isolated)}"))
@@ -267,7 +267,9 @@ def dependencies(fleet: Fleet, node: str) -> list[tuple[str, list[str]]]:
         if part[1] == node:
             names = [f"{_kind_name(vertex, 0)} {vertex[1]}" for vertex in shared]
             if part[0] == "node":
-                names += [f"mount {one[1]}" for one in graph.successors(part) if one[0] == "mount"]
+                names += [
+                    f"mount {upper[1]}" for upper in graph.successors(part) if upper[0] == "mount"
+                ]
             lines.append((" ".join(part), names))
     return lines
 
@@ -337,9 +339,9 @@ def _plot(fleet: Fleet, path: Path) -> None:
         raise MissingExtraError("a picture", "drills", "matplotlib") from None
     graph = site_graph(fleet)
     shown = [
-        one
-        for one in sorted(graph)
-        if one[0] != "port" and (one[0] != "node" or len(fleet.nodes) <= NODES_DRAWN_MAX)
+        vertex
+        for vertex in sorted(graph)
+        if vertex[0] != "port" and (vertex[0] != "node" or len(fleet.nodes) <= NODES_DRAWN_MAX)
     ]
     layers: dict[int, list[Vertex]] = defaultdict(list)
     for vertex in shown:

@@ -123,7 +123,7 @@ def _value(value: Any) -> str:
         case str():
             return msgspec.json.encode(value).decode().replace("\x7f", "\\u007F")
         case dict():
-            pairs = ", ".join(f"{_value(str(key))} = {_value(one)}" for key, one in value.items())
+            pairs = ", ".join(f"{_value(str(key))} = {_value(item)}" for key, item in value.items())
             return f"{{ {pairs} }}" if pairs else "{}"
         case _:
-            return f"[{', '.join(_value(one) for one in value)}]"
+            return f"[{', '.join(_value(item) for item in value)}]"

@@ -116,10 +116,12 @@ def shared_parts(graph: "nx.DiGraph[Vertex]") -> Iterator[tuple[Vertex, tuple[Ve
         shared: set[Vertex] = set()
         for upper in graph.successors(vertex):
             if upper[0] == "node":
-                shared.update(one for one in graph.successors(upper) if one[0] in ("rack", "power"))
+                shared.update(
+                    vertex for vertex in graph.successors(upper) if vertex[0] in ("rack", "power")
+                )
             elif upper[0] != "mount":
                 shared.update(above(upper))
-        yield vertex, tuple(sorted(shared, key=lambda one: (SHARED.index(one[0]), one)))
+        yield vertex, tuple(sorted(shared, key=lambda vertex: (SHARED.index(vertex[0]), vertex)))
 
 
 def _empty_graph() -> "nx.DiGraph[Vertex]":

@@ -144,7 +144,9 @@ def write_configuration(base: Path, out: Path, nodes: JsonObject) -> bool:
 def _spares(nodes: JsonObject) -> tuple[str, ...]:
     metadata = (item["metadata"] for item in nodes["items"])
     return tuple(
-        one["name"] for one in metadata if (one.get("labels") or {}).get(SPARE_LABEL) == "true"
+        entry["name"]
+        for entry in metadata
+        if (entry.get("labels") or {}).get(SPARE_LABEL) == "true"
     )
 
 
@@ -154,10 +156,10 @@ def _with_lost_gpus(fleet: Fleet, before: str) -> tuple[Node, ...]:
     A node's capacity drops when it loses a GPU, and while its device plugin starts again.
     """
     known = tomllib.loads(before[max(0, before.rfind("\n[fleet]\n")) :]).get("fleet", {})
-    gpus = {one["node"]: one.get("gpus", 0) for one in known.get("nodes", ())}
+    gpus = {node["node"]: node.get("gpus", 0) for node in known.get("nodes", ())}
     return tuple(
-        msgspec.structs.replace(one, gpus=max(one.gpus, gpus.get(one.node, 0)))
-        for one in fleet.nodes
+        msgspec.structs.replace(node, gpus=max(node.gpus, gpus.get(node.node, 0)))
+        for node in fleet.nodes
     )
 
 

@@ -62,7 +62,7 @@ class NodeWatch:
         """
         listing = Listing(self._selectors)
         items = pod_api.read_pages(_PATH, "`get` and `list` on nodes", listing)
-        self._nodes = {_name(one): _facts(one) for one in items if self._counts(one)}
+        self._nodes = {_name(item): _facts(item) for item in items if self._counts(item)}
         self._version = listing.version
         self.has_news.set()
 

@@ -61,7 +61,11 @@ def read_source(kind: str, path: Path) -> DiscoveredSite:
     """
     reader = FORMATS[kind][0]
     try:
-        files = sorted(one for one in path.iterdir() if one.is_file()) if path.is_dir() else [path]
+        files = (
+            sorted(child for child in path.iterdir() if child.is_file())
+            if path.is_dir()
+            else [path]
+        )
     except OSError as error:
         raise InputError(f"cannot be read: {error.strerror}", file=str(path)) from None
     site = DiscoveredSite()

@@ -165,15 +165,15 @@ def _connect(fabric: _Fabric, peers: list[tuple[str, str]], adapters: list[str])
             fabric.switches[name] = name
         return known[0] if known else name
 
-    for one, other in peers:
-        if _INNER in one or _INNER in other:
+    for end, other in peers:
+        if _INNER in end or _INNER in other:
             continue
-        if is_switch(one) and is_switch(other):
-            fabric.cables.add((key(one), key(other)))
-        elif is_switch(one):
-            fabric.hosts.append((key(one), other))
+        if is_switch(end) and is_switch(other):
+            fabric.cables.add((key(end), key(other)))
+        elif is_switch(end):
+            fabric.hosts.append((key(end), other))
         elif is_switch(other):
-            fabric.hosts.append((key(other), one))
+            fabric.hosts.append((key(other), end))
 
 
 def _site(fabric: _Fabric) -> DiscoveredSite:
@@ -189,10 +189,10 @@ def _site(fabric: _Fabric) -> DiscoveredSite:
             continue
         site.add_node(match[1], nics={match[2]: names[switch]})
     leaves = {leaf for node in site.nodes.values() for leaf in node.nics.values()}
-    for one, other in fabric.cables:
-        if one in names and other in names and one != other:
+    for end, other in fabric.cables:
+        if end in names and other in names and end != other:
             lower, upper = sorted(
-                (names[one], names[other]), key=lambda name: (name not in leaves, name)
+                (names[end], names[other]), key=lambda name: (name not in leaves, name)
             )
             site.links.add((lower, upper))
     if undescribed:
@@ -214,7 +214,9 @@ def _switch_names(switches: dict[str, str]) -> dict[str, str]:
         candidates = (short[key], description)
         pools = (list(short.values()), list(switches.values()))
         unique = [
-            one for one, pool in zip(candidates, pools, strict=True) if one and pool.count(one) == 1
+            candidate
+            for candidate, pool in zip(candidates, pools, strict=True)
+            if candidate and pool.count(candidate) == 1
         ]
         names[key] = unique[0] if unique else key
     return names
