@@ -414,7 +414,7 @@ class DemoFleet:
         fleet = self.config.get(FleetSection)
         used = {node for job in self.jobs.values() for node in job.nodes}
         unfit = {*used, *self.out, *self.silent, *fleet.spares}
-        return next((one.node for one in fleet.nodes if one.node not in unfit), None)
+        return next((node.node for node in fleet.nodes if node.node not in unfit), None)
 
     def repaired(self, now: float) -> list[str]:
         """Return the nodes whose repair is done."""
@@ -480,7 +480,8 @@ class DemoServices:
                 continue
             body = encode_batch(batch)
             answers = [
-                self._client.send_signals(one.name, body, token, SENDER) for one in self._members
+                self._client.send_signals(member.name, body, token, SENDER)
+                for member in self._members
             ]
             if all(await asyncio.gather(*answers)):  # else all of it again: repeats are dropped
                 del self._fleet.pending[: len(batch)]

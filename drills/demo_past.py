@@ -194,8 +194,8 @@ async def write_past(config: Config, jobs: Mapping[str, list[str]], gpus: int) -
             term=lease.term,
             fence_before=0,
             fence=0,
-            incidents=tuple(one for writes in turns for one in writes.incidents),
-            audit=tuple(one for writes in turns for one in writes.audit),
+            incidents=tuple(incident for writes in turns for incident in writes.incidents),
+            audit=tuple(entry for writes in turns for entry in writes.audit),
         )
         await ledger.commit(commit, HOLDER)
         await ledger.resign("leader", HOLDER)

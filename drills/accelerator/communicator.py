@@ -99,8 +99,8 @@ class _CollectiveKernel:
         self._communicator = communicator
         self._exchange = collective.exchange
         self._own_part = collective.own_part
-        self._outputs = [memory.host_view(one) for one in collective.outputs]
-        self._inputs = [memory.host_view(one) for one in collective.inputs]
+        self._outputs = [memory.host_view(tensor) for tensor in collective.outputs]
+        self._inputs = [memory.host_view(tensor) for tensor in collective.inputs]
         self._received: Tensors | None = None
 
     def begin(self) -> None:
@@ -109,7 +109,7 @@ class _CollectiveKernel:
             return
         # gloo works on copies, because it may still write after an abort.
         outputs, inputs = (
-            [one.clone(memory_format=torch.contiguous_format) for one in tensors]
+            [tensor.clone(memory_format=torch.contiguous_format) for tensor in tensors]
             for tensors in (self._outputs, self._inputs)
         )
         threading.Thread(

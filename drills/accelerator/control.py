@@ -38,7 +38,7 @@ class Hold:
 
 def settle() -> None:
     """Run all that can run, and return when each stream is empty, held or waiting for a peer."""
-    RUNTIME.engine.advance(*(one.end() for one in RUNTIME.engine.queues))
+    RUNTIME.engine.advance(*(queue.end() for queue in RUNTIME.engine.queues))
 
 
 def peek(tensor: Any) -> Any:

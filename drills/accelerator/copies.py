@@ -56,8 +56,8 @@ def resize_storage(storage: Any, size_bytes: int) -> None:
     memory.replace_memory(storage, size_bytes)
     if kept := min(size_bytes, before.nbytes()):
         target, source = (
-            torch.empty(0, dtype=torch.uint8, device="cpu").set_(one, 0, (kept,))
-            for one in (storage.host, before)
+            torch.empty(0, dtype=torch.uint8, device="cpu").set_(host_storage, 0, (kept,))
+            for host_storage in (storage.host, before)
         )
         _launch(RUNTIME.current_queue(storage.device.index), target, source)
 

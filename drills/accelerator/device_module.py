@@ -79,8 +79,8 @@ def synchronize(device: Any = None) -> None:
     """Wait for all streams of a device."""
     index = device_index(device)
     RUNTIME.contexts.add(index)
-    queues = [one for one in RUNTIME.engine.queues if one.device == index]
-    RUNTIME.synchronize("synchronize", *(one.end() for one in queues))
+    queues = [queue for queue in RUNTIME.engine.queues if queue.device == index]
+    RUNTIME.synchronize("synchronize", *(queue.end() for queue in queues))
 
 
 def cudart() -> PinnedMemory:

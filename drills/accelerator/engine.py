@@ -101,7 +101,7 @@ class Engine:
     def add_queue(self, device: int, *, communicates: bool = False) -> CommandQueue:
         """Return a new queue; the first of a device is its default stream."""
         with self._changed:
-            number = sum(one.device == device for one in self.queues)
+            number = sum(queue.device == device for queue in self.queues)
             self.queues.append(CommandQueue(device, number, communicates))
             return self.queues[-1]
 
@@ -215,14 +215,18 @@ class Engine:
             return None
 
     def _ready_queues(self) -> list[CommandQueue]:
-        return [one for one in self.queues if one.pending and _is_ready(one.pending[0])]
+        return [queue for queue in self.queues if queue.pending and _is_ready(queue.pending[0])]
 
     def _needed(self, request: _Request) -> CommandQueue | None:
         """Return a queue whose first command is ready, and brings a request nearer to its end."""
-        first = [_first_needed(one.queue) for one in request.marks if not one.has_passed()]
-        if request.is_patient and any(one.pending[0].needs_peers for one in first):
+        first = [_first_needed(event.queue) for event in request.marks if not event.has_passed()]
+        if request.is_patient and any(queue.pending[0].needs_peers for queue in first):
             # The peers may in turn be waiting for something that this process has queued.
-            first += [_first_needed(one) for one in self.queues if one.communicates and one.pending]
+            first += [
+                _first_needed(queue)
+                for queue in self.queues
+                if queue.communicates and queue.pending
+            ]
         for queue in first:
             is_allowed = not request.is_bounded or queue.finished < queue.limit
             if is_allowed and _is_ready(queue.pending[0]):

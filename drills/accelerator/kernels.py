@@ -52,11 +52,11 @@ class Kernel:
         self._operator = operator
         schema = operator._schema
         self._name: str = schema.name.removeprefix("aten::")
-        self._parameters = [one.name for one in schema.arguments]
-        self._outs = [one.name for one in schema.arguments if one.is_out]
+        self._parameters = [argument.name for argument in schema.arguments]
+        self._outs = [argument.name for argument in schema.arguments if argument.is_out]
         self._writes = schema.is_mutable
         #: For each result the argument that it is, or None for a new value.
-        self._returned = [_returned_argument(schema, one) for one in schema.returns]
+        self._returned = [_returned_argument(schema, returned) for returned in schema.returns]
         self._reads = bool(_READING_TAGS & set(operator.tags))
         #: Learning rates change with each step, and never change a layout.
         self._ignores_floats = torch.Tag.pointwise in operator.tags or self._name.startswith(
@@ -73,7 +73,7 @@ class Kernel:
         for name, layout in zip(self._outs, trial.outs, strict=True):
             if isinstance(layout, _Layout) and given[name].shape != layout.size:
                 given[name].resize_(layout.size)
-        new = _map(trial.results, lambda one: one.allocate(queue.device), _Layout)
+        new = _map(trial.results, lambda placeholder: placeholder.allocate(queue.device), _Layout)
         new_tensors = _tensors(new)
         if new_tensors or self._writes:
             RUNTIME.launch_kernel(queue, self._command(given, new_tensors, generator, queue))
@@ -84,10 +84,10 @@ class Kernel:
         return results[0] if len(results) == 1 else results or None
 
     def _device_of(self, tensors: list[Any]) -> int:
-        devices = {one.device for one in tensors if not one.is_cpu}
-        on_host = [one for one in tensors if one.is_cpu and one.dim()]
+        devices = {tensor.device for tensor in tensors if not tensor.is_cpu}
+        on_host = [tensor for tensor in tensors if tensor.is_cpu and tensor.dim()]
         if len(devices) != 1 or (on_host and self._name not in _INDEXING):
-            names = " and ".join(sorted({str(one.device) for one in tensors}))
+            names = " and ".join(sorted({str(tensor.device) for tensor in tensors}))
             raise RuntimeError(
                 f"Expected all tensors to be on the same device, but {self._name} got {names}"
             )
@@ -96,7 +96,7 @@ class Kernel:
     def _trial(self, given: dict[str, object], queue: CommandQueue) -> _Trial:
         if self._makes_host_wait(given):
             RUNTIME.synchronize(self._name, queue.end())
-            return self._try(given, lambda one: _on_host(one).clone())
+            return self._try(given, lambda tensor: _on_host(tensor).clone())
         key = (tuple(given), self._key(list(given.values())))
         if (trial := self._trials.get(key)) is None:
             if len(self._trials) >= _TRIALS_KEPT:
@@ -108,7 +108,7 @@ class Kernel:
         if self._name not in _INDEXING:
             return self._reads
         indices = _tensors(given["indices"])
-        return any(one.is_cpu or one.dtype in (torch.bool, torch.uint8) for one in indices)
+        return any(index.is_cpu or index.dtype in (torch.bool, torch.uint8) for index in indices)
 
     def _key(self, value: Any) -> Hashable:
         if isinstance(value, torch.Tensor):
@@ -119,9 +119,9 @@ class Kernel:
 
     def _try_placeholders(self, given: dict[str, object], generator: Any = None) -> _Trial:
         try:
-            return self._try(given, lambda one: _placeholder(one, 0), generator)
+            return self._try(given, lambda tensor: _placeholder(tensor, 0), generator)
         except RuntimeError:  # zero is a valid index, but not a valid divisor or weight
-            return self._try(given, lambda one: _placeholder(one, 1), generator)
+            return self._try(given, lambda tensor: _placeholder(tensor, 1), generator)
 
     def _try(
         self, given: dict[str, object], stand_in: Callable[[Any], Any], generator: Any = None
@@ -146,7 +146,7 @@ class Kernel:
         self, given: dict[str, object], new: list[Any], generator: Any, queue: CommandQueue
     ) -> Command:
         arguments = {name: _map(value, _on_host) for name, value in given.items()}
-        targets = [memory.host_view(one) for one in new]
+        targets = [memory.host_view(tensor) for tensor in new]
 
         def run(generator: Any = None) -> None:
             results = _tensors(self._compute(arguments, generator))
@@ -159,7 +159,7 @@ class Kernel:
             self._name,
             generator or GENERATORS[queue.device],
             run,
-            lambda one: self._try_placeholders(arguments, one),
+            lambda variant: self._try_placeholders(arguments, variant),
         )
 
 
@@ -167,9 +167,10 @@ def _returned_argument(schema: Any, result: Any) -> str | None:
     if result.alias_info is None:
         return None
     return next(
-        str(one.name)
-        for one in schema.arguments
-        if one.alias_info is not None and one.alias_info.before_set == result.alias_info.before_set
+        str(argument.name)
+        for argument in schema.arguments
+        if argument.alias_info is not None
+        and argument.alias_info.before_set == result.alias_info.before_set
     )
 
 
@@ -188,9 +189,9 @@ def _map(value: Any, function: Callable[[Any], Any], kind: type = torch.Tensor) 
     if isinstance(value, kind):
         return function(value)
     if isinstance(value, list):
-        return [_map(one, function, kind) for one in value]
+        return [_map(item, function, kind) for item in value]
     if isinstance(value, tuple):
-        return tuple(_map(one, function, kind) for one in value)
+        return tuple(_map(item, function, kind) for item in value)
     return value
 
 

@@ -104,7 +104,10 @@ class SimulatedGroup(dist.ProcessGroup):  # type: ignore[misc]
 
     @property
     def _device_types(self) -> list[Any]:
-        return [torch.device(one) for one in dist.Backend.backend_capability[self._backend]]
+        return [
+            torch.device(device_type)
+            for device_type in dist.Backend.backend_capability[self._backend]
+        ]
 
     def getBackendName(self) -> str:
         return self._backend
@@ -144,9 +147,9 @@ class SimulatedGroup(dist.ProcessGroup):  # type: ignore[misc]
         options.reduceOp, divisor = self._reduction(opts)
 
         def exchange(gloo: Any, outputs: Tensors, inputs: Tensors) -> None:
-            for one in outputs:
-                gloo.allreduce([one], options).wait()
-                _divide(one, divisor)
+            for tensor in outputs:
+                gloo.allreduce([tensor], options).wait()
+                _divide(tensor, divisor)
 
         return self._start(Collective("allreduce", tensors, (), exchange), opts)
 
@@ -250,7 +253,7 @@ class SimulatedGroup(dist.ProcessGroup):  # type: ignore[misc]
         return _DeviceWork(work._end, (), blocks_host=True)
 
     def _start(self, collective: Collective, opts: Any) -> Any:
-        if all(one.is_cpu for one in (*collective.outputs, *collective.inputs)):
+        if all(tensor.is_cpu for tensor in (*collective.outputs, *collective.inputs)):
             if self._on_host is None:
                 raise RuntimeError("No backend type associated with device type cpu")
             collective.exchange(self._on_host, collective.outputs, collective.inputs)

@@ -81,7 +81,7 @@ class Runtime:
         self.captures: list[Capture] = []
         self.on_call: Callable[[], object] | None = None
         self._counting = threading.RLock()
-        self.default_queues = [self.engine.add_queue(one) for one in range(DEVICE_COUNT)]
+        self.default_queues = [self.engine.add_queue(device) for device in range(DEVICE_COUNT)]
 
     def index(self, device: int | None) -> int:
         """Return the index of a device; None and -1 mean the thread's current one."""
@@ -107,7 +107,7 @@ class Runtime:
 
     def capture_of(self, queue: CommandQueue) -> Capture | None:
         """Return the capture that records this stream's work."""
-        return next((one for one in self.captures if queue in one.queues), None)
+        return next((capture for capture in self.captures if queue in capture.queues), None)
 
     def launch_kernel(self, queue: CommandQueue, command: Command) -> Mark:
         """Launch a kernel; raise and clear the error of an earlier call (`cudaGetLastError`)."""
@@ -189,7 +189,7 @@ class Runtime:
         for capture in self.captures:
             is_own = capture.thread == threading.get_ident()
             is_unsafe = capture.mode == "global" or (capture.mode == "thread_local" and is_own)
-            if is_unsafe or any(one.queue in capture.queues for one in marks):
+            if is_unsafe or any(event.queue in capture.queues for event in marks):
                 raise capture.invalidate(ErrorCode.STREAM_CAPTURE_UNSUPPORTED)
 
 

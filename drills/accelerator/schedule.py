@@ -61,12 +61,12 @@ class Schedule:
 
     def unfinished_steps(self) -> int:
         """Return how many of the last `steps_ahead` steps the device has not finished."""
-        return sum(not one.has_passed() for one in self._ends)
+        return sum(not end.has_passed() for end in self._ends)
 
     def _advance(self) -> None:
         if self._random is None or not (burst := self._random.choice(_BURSTS)):
             return
-        if busy := [one for one in RUNTIME.engine.queues if one.pending]:
+        if busy := [queue for queue in RUNTIME.engine.queues if queue.pending]:
             queue = self._random.choice(busy)
             goal = Mark(queue, min(queue.launched, queue.finished + burst))
             RUNTIME.engine.advance(goal, is_bounded=True)

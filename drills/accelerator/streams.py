@@ -152,7 +152,7 @@ class Event:
 
     def elapsed_time(self, end: "Event") -> float:
         """Return the milliseconds between the moments at which the device passed two events."""
-        if not all(one._has_timing and one._mark for one in (self, end)):
+        if not all(event._has_timing and event._mark for event in (self, end)):
             raise ValueError("both events must have enable_timing=True and be recorded")
         if not (self.query() and end.query()):
             raise RuntimeError("both events must be completed")

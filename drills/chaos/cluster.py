@@ -205,7 +205,7 @@ class ChaosCluster:
             )
             subject = str(data.job if of_job else data.node)
             about = f"{data.job} attempt {data.attempt}" if of_job else data.subject
-            moves = "".join(f", {one.from_} -> {one.to}" for one in data.replace)
+            moves = "".join(f", {move.from_} -> {move.to}" for move in data.replace)
             self.note(f"webhook: {message.type} {about}{moves} ({data.fault}, fence {data.fence})")
             if message.type.endswith(".requested") and data.fence >= self._fences.get(subject, 0):
                 self._fences[subject] = data.fence

@@ -79,15 +79,19 @@ def unsafe(cluster: ChaosCluster, ledger: LedgerContents, since: float) -> Itera
         since: monotonic time until which a ledger that was replaced may have sent webhooks. The
             present one cannot know of those.
     """
-    for one in cluster.received.values():
-        if one.type in DISRUPTIVE and not one.justified:
-            yield Violation("nothing healthy touched", f"{one.type} for {one.data.explanation}")
+    for webhook in cluster.received.values():
+        if webhook.type in DISRUPTIVE and not webhook.justified:
+            yield Violation(
+                "nothing healthy touched", f"{webhook.type} for {webhook.data.explanation}"
+            )
     rows = {row.id for row in ledger.rows}
-    own = [one for one in cluster.received.values() if one.id in rows or one.t > since]
-    refuted = {one.incident for one in ledger.incidents if one.state == "refuted"}
-    for one in own:
-        if one.type in DISRUPTIVE and one.data.incident in refuted:
-            yield Violation("no action if refuted", f"{one.type} for {one.data.incident}")
+    own = [
+        webhook for webhook in cluster.received.values() if webhook.id in rows or webhook.t > since
+    ]
+    refuted = {incident.incident for incident in ledger.incidents if incident.state == "refuted"}
+    for sent in own:
+        if sent.type in DISRUPTIVE and sent.data.incident in refuted:
+            yield Violation("no action if refuted", f"{sent.type} for {sent.data.incident}")
     yield from _doubled(own)
     yield from _leaders(ledger.audit)
     yield from _fences([*cluster.received.values()], own)
@@ -96,19 +100,21 @@ def unsafe(cluster: ChaosCluster, ledger: LedgerContents, since: float) -> Itera
 
 def _doubled(received: list[ReceivedWebhook]) -> Iterator[Violation]:
     """Find restarts that a receiver cannot recognize as repeats, and spares given twice."""
-    restarts = [one.data for one in received if one.type == RESTART]
-    orders = Counter((one.incident, one.job, one.attempt, one.replace) for one in restarts)
+    restarts = [webhook.data for webhook in received if webhook.type == RESTART]
+    orders = Counter(
+        (webhook.incident, webhook.job, webhook.attempt, webhook.replace) for webhook in restarts
+    )
     for (_, job, attempt, _), count in orders.items():
         if count > 1:
             yield Violation("no action doubled", f"{count} restarts of {job} attempt {attempt}")
-    places = {(move.to, move.from_) for one in restarts for move in one.replace if move.to}
+    places = {(move.to, move.from_) for webhook in restarts for move in webhook.replace if move.to}
     for spare, count in sorted(Counter(spare for spare, _ in places).items()):
         if count > 1:
             yield Violation("no action doubled", f"{spare} replaces {count} nodes")
 
 
 def _leaders(audit: list[AuditRecord]) -> Iterator[Violation]:
-    acts = [(one.term or 0, one.leader) for one in audit if one.what == "action"]
+    acts = [(entry.term or 0, entry.leader) for entry in audit if entry.what == "action"]
     for before, after in pairwise(acts):
         if after != before and after[0] <= before[0]:
             yield Violation("one acting leader", f"term and leader {after} acted after {before}")
@@ -116,22 +122,26 @@ def _leaders(audit: list[AuditRecord]) -> Iterator[Violation]:
 
 def _fences(received: list[ReceivedWebhook], own: list[ReceivedWebhook]) -> Iterator[Violation]:
     """Check that no fence is used twice, and that a new ledger continues above the old one."""
-    fences = [one.data.fence for one in own if one.type in DISRUPTIVE]
+    fences = [webhook.data.fence for webhook in own if webhook.type in DISRUPTIVE]
     if len(set(fences)) < len(fences):
         yield Violation("fences grow", f"one is used twice: {sorted(fences)}")
-    former = [one.data.fence for one in received if one.type in DISRUPTIVE and one not in own]
+    former = [
+        webhook.data.fence
+        for webhook in received
+        if webhook.type in DISRUPTIVE and webhook not in own
+    ]
     if former and fences and min(fences) <= max(former):
         yield Violation("fences grow", f"{min(fences)} follows {max(former)} of the lost ledger")
 
 
 def _audit(ledger: LedgerContents, received: list[ReceivedWebhook]) -> Iterator[Violation]:
-    decided = {str(one.decision_id) for one in ledger.audit if one.what == "action"}
-    delivered = {one.webhook_id for one in ledger.audit if one.outcome == "accepted"}
+    decided = {str(entry.decision_id) for entry in ledger.audit if entry.what == "action"}
+    delivered = {entry.webhook_id for entry in ledger.audit if entry.outcome == "accepted"}
     for name in sorted(decided - {row.decision_id for row in ledger.rows}):
         yield Violation("no action lost", f"action {name} is not in the outbox")
-    for one in received:
-        if one.type.endswith(".requested") and one.id.rpartition(".")[0] not in decided:
-            yield Violation("audit complete", f"no decision behind {one.type} {one.id}")
+    for webhook in received:
+        if webhook.type.endswith(".requested") and webhook.id.rpartition(".")[0] not in decided:
+            yield Violation("audit complete", f"no decision behind {webhook.type} {webhook.id}")
         # A snapshot that is committed is not requested again, even if the answer was lost.
-        if one.id not in delivered and one.type != SNAPSHOT:
-            yield Violation("audit complete", f"no delivery of {one.type} {one.id}")
+        if webhook.id not in delivered and webhook.type != SNAPSHOT:
+            yield Violation("audit complete", f"no delivery of {webhook.type} {webhook.id}")

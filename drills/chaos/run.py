@@ -49,7 +49,7 @@ async def play(plan: ChaosPlan, site: ChaosSite) -> ChaosResult:
             pass
     return ChaosResult(
         plan=plan,
-        violations=[*violations, *(Violation("no internal error", one) for one in site.errors)],
+        violations=[*violations, *(Violation("no internal error", error) for error in site.errors)],
         restarts=sum(job.attempt - 1 for job in cluster.jobs.values()),
         webhooks=len(cluster.received),
         seconds=time.monotonic() - began,
@@ -66,7 +66,7 @@ class _ChaosRun:
 
     async def carry_out(self, plan: ChaosPlan) -> list[Violation]:
         await asyncio.sleep(WARM_UP_SECONDS)
-        if any(one.kind is FailureKind.LEDGER_RESTORED for one in plan.failures):
+        if any(failure.kind is FailureKind.LEDGER_RESTORED for failure in plan.failures):
             await self._site.back_up_ledger()
         await asyncio.gather(*map(self._inject, plan.faults), *map(self._fail, plan.failures))
         found = await self._recovery()

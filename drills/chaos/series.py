@@ -52,8 +52,8 @@ class ChaosTotals:
         self.seconds += result.seconds
         self.restarts += result.restarts
         self.webhooks += result.webhooks
-        self.faults.update(one.kind.value for one in result.plan.faults)
-        self.failures.update(one.kind.value for one in result.plan.failures)
+        self.faults.update(fault.kind.value for fault in result.plan.faults)
+        self.failures.update(failure.kind.value for failure in result.plan.failures)
         if result.plan.standstill is not None:
             self.standstills[result.plan.standstill.obstacle.value] += 1
         if result.violations:
@@ -77,9 +77,10 @@ def run_series(seeds: range, real: str | None, parallel: int, *, as_json: bool) 
         totals.add(result)
         if len(seeds) == 1:
             click.echo("\n".join(result.timeline), err=as_json)
-        for one in result.violations[:SHOWN_MAX]:
+        for violation in result.violations[:SHOWN_MAX]:
             click.echo(
-                f"seed {result.plan.seed} violates '{one.invariant}': {one.text}", err=as_json
+                f"seed {result.plan.seed} violates '{violation.invariant}': {violation.text}",
+                err=as_json,
             )
         if time.monotonic() - shown_t >= PROGRESS_SECONDS:
             shown_t = time.monotonic()

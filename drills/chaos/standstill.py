@@ -115,9 +115,9 @@ class StandstillRun:
         async with self._site.reading() as ledger:
             audit = await ledger.audit(ROWS_MAX)
         return sum(
-            (one.what, one.action) == ("action", "restart")
-            and msgspec.json.decode(one.target or b"{}").get("job") == self._plan.job
-            for one in audit
+            (entry.what, entry.action) == ("action", "restart")
+            and msgspec.json.decode(entry.target or b"{}").get("job") == self._plan.job
+            for entry in audit
         )
 
     async def _close_cause(self, node: str) -> None:
@@ -151,13 +151,13 @@ class StandstillRun:
                 )
 
     def _is_paged(self, incidents: list[StoredIncident], began: float) -> bool:
-        names = {one.incident for one in incidents}
+        names = {incident.incident for incident in incidents}
         return any(
-            one.t >= began
-            and one.type == "incident.confirmed"
-            and one.data.incident in names
-            and (one.data.reason or "").startswith(f"Job {self._plan.job} is down")
-            for one in self._cluster.received.values()
+            webhook.t >= began
+            and webhook.type == "incident.confirmed"
+            and webhook.data.incident in names
+            and (webhook.data.reason or "").startswith(f"Job {self._plan.job} is down")
+            for webhook in self._cluster.received.values()
         )
 
     async def _comes_back(self) -> bool:
@@ -166,7 +166,7 @@ class StandstillRun:
         while time.monotonic() < deadline:
             await asyncio.sleep(LOOK_SECONDS)
             if self._cluster.is_training(self._job) and not any(
-                one.view().fault.startswith("job.") for one in await self._open()
+                incident.view().fault.startswith("job.") for incident in await self._open()
             ):
                 return True
         return False
@@ -180,7 +180,9 @@ class StandstillRun:
         """Return the open incidents that touch the job, except those of nodes that it has left."""
         async with self._site.reading() as ledger:
             views = [
-                (one, one.view()) for one in await ledger.incidents(ROWS_MAX) if one.state in OPEN
+                (incident, incident.view())
+                for incident in await ledger.incidents(ROWS_MAX)
+                if incident.state in OPEN
             ]
         return [
             incident

@@ -265,12 +265,16 @@ def drill(
     page = write_report(folder, results, about)
     if not as_json:
         _table(results)
-        for one in checked:
-            click.echo(one.line())
+        for assumption in checked:
+            click.echo(assumption.line())
         click.echo(f"\nTrained on {job.describe_device()}. Report: {page}")
         if checked:
             click.echo(f"Attach {page.with_suffix('.json')} to a bug report.")
-    return 0 if all(one.ok for one in results) and all(one.ok for one in checked) else 1
+    return (
+        0
+        if all(result.ok for result in results) and all(assumption.ok for assumption in checked)
+        else 1
+    )
 
 
 def _check_gpus(count: int) -> None:
@@ -391,7 +395,7 @@ async def _run_drill(
     try:
         if world == PAIR:
             checked = await check_assumptions(job.device, folder / "assumptions", log)
-            about |= {f"assumption {one.name}": one.line() for one in checked}
+            about |= {f"assumption {assumption.name}": assumption.line() for assumption in checked}
         settings = DrillSettings(
             folder=folder,
             network=net,
@@ -495,14 +499,15 @@ async def run_baseline(settings: DrillSettings) -> tuple[RunRecords, list[str]]:
     async with DrillCluster(site, settings.seed, job=settings.job, steps=settings.steps) as cluster:
         await cluster.submit()
         await _wait_for_end(cluster, settings.log, "undisturbed")
-        incidents = [one.view() for one in await cluster.incidents()]
+        incidents = [incident.view() for incident in await cluster.incidents()]
     run = read_run(site.records(), site.world)
     wrong = [
-        one
-        for one in incidents
-        if one.response not in ("ignore", "watch") and one.state not in ("refuted", "suspected")
+        incident
+        for incident in incidents
+        if incident.response not in ("ignore", "watch")
+        and incident.state not in ("refuted", "suspected")
     ]
-    return run, [f"{one.fault} was confirmed in the run without faults" for one in wrong]
+    return run, [f"{incident.fault} was confirmed in the run without faults" for incident in wrong]
 
 
 async def run_fault(
@@ -601,7 +606,8 @@ async def _wait_for_incident(cluster: DrillCluster, expected: Expectation) -> No
     while expected.incident is not None and time.monotonic() < deadline:
         incidents = await cluster.incidents()
         found = any(
-            one.view().fault == expected.incident and one.state != "suspected" for one in incidents
+            incident.view().fault == expected.incident and incident.state != "suspected"
+            for incident in incidents
         )
         restarted = not expected.agent_restarts or any(
             event.what == "agent_started" for event in cluster.scheduler.events

@@ -219,22 +219,22 @@ def measure(
 
 def _add_incident(result: DrillResult, expected: Expectation, observed: Observations) -> None:
     """Add the expected incident, or else the most severe confirmed one."""
-    views = [one.view() for one in observed.incidents]
-    confirmed = [one for one in views if _time_of(one, "confirmed") is not None]
-    named = [one for one in confirmed if one.fault == expected.incident]
-    strongest = sorted(confirmed, key=lambda one: -_severity(one))
+    views = [incident.view() for incident in observed.incidents]
+    confirmed = [incident for incident in views if _time_of(incident, "confirmed") is not None]
+    named = [incident for incident in confirmed if incident.fault == expected.incident]
+    strongest = sorted(confirmed, key=lambda incident: -_severity(incident))
     chosen = next(iter(named or strongest), None)
-    for one in views:
-        for line in one.history:
-            result.timeline.append((line.t - observed.fault_t, _describe_entry(one, line)))
+    for view in views:
+        for line in view.history:
+            result.timeline.append((line.t - observed.fault_t, _describe_entry(view, line)))
     if chosen is None:
         return
     result.incident = observed.incidents[views.index(chosen)]
-    related = [one for one in views if one.subject == chosen.subject]
+    related = [incident for incident in views if incident.subject == chosen.subject]
     suspected = [
         t
-        for one in related or [chosen]
-        for t in (_time_of(one, "suspected"), _time_of(one, "confirmed"))
+        for incident in related or [chosen]
+        for t in (_time_of(incident, "suspected"), _time_of(incident, "confirmed"))
         if t is not None
     ]
     result.detect_s = observed.since(min(t for t in suspected if t >= observed.fault_t))
@@ -282,10 +282,12 @@ def _add_recovery(
     if not any(action.type == RESTART for action in result.actions):
         result.actions += _launcher_restarts(observed)
         result.actions.sort(key=lambda action: action.t)
-    emergency = [one for one in observed.commits if (one.cause or "").startswith("emergency")]
-    for one in observed.commits:
-        text = f"snapshot of step {one.step} committed ({one.cause})"
-        result.timeline.append((one.t - observed.fault_t, text))
+    emergency = [
+        commit for commit in observed.commits if (commit.cause or "").startswith("emergency")
+    ]
+    for committed in observed.commits:
+        text = f"snapshot of step {committed.step} committed ({committed.cause})"
+        result.timeline.append((committed.t - observed.fault_t, text))
     if expected.restarts:
         result.snapshot_s = observed.since(emergency[0].t) if emergency else None
         result.load_s = observed.since(run.restored_t)
@@ -368,10 +370,13 @@ def _check(
     if restarts != expected.restarts:
         fail(f"the job was restarted {restarts} times, not {expected.restarts}")
     if expected.incident is None:
-        for one in (stored.view() for stored in observed.incidents):
-            if _time_of(one, "confirmed") is not None and _severity(one) > RESPONSES.index("watch"):
+        for view in (stored.view() for stored in observed.incidents):
+            if _time_of(view, "confirmed") is not None and _severity(view) > RESPONSES.index(
+                "watch"
+            ):
                 fail(
-                    f"{one.fault} was confirmed at {one.response}, nothing above watch was to come"
+                    f"{view.fault} was confirmed at {view.response}, "
+                    "nothing above watch was to come"
                 )
         orders = [action.type for action in result.actions if action.type != "incident.resolved"]
         if orders:

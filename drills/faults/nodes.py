@@ -50,7 +50,7 @@ async def freeze_node(c: DrillCluster, chance: random.Random) -> float:
 
 async def _freeze(c: DrillCluster, node: DrillNode, chance: random.Random) -> float:
     c.frozen = node.pids()
-    ranks = {one.pid for one in c.ranks}
+    ranks = {rank.pid for rank in c.ranks}
     c.frozen_service = [pid for pid in c.frozen if pid not in ranks]
     c.frozen_pages = sorted((c.site.run_dir / node.name / "slots").glob("*.progress"))
     await mid_step(c, chance)

@@ -79,12 +79,12 @@ async def late_approval(c: CampaignCluster, chance: random.Random) -> float:
     await asyncio.sleep(3.0)
     if c.attempt != before:
         raise DrillError("the job was restarted without the approval")
-    waiting = [one for one in await c.list_incidents() if one.approval is not None]
+    waiting = [incident for incident in await c.list_incidents() if incident.approval is not None]
     if not waiting:
         raise DrillError("no incident waits for an approval")
     now = time.monotonic()
-    for one in waiting:
-        await c.operate("approve", incident=one.incident)
+    for pending in waiting:
+        await c.operate("approve", incident=pending.incident)
     return now
 
 

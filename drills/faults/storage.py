@@ -44,9 +44,9 @@ async def disk_hung(c: CampaignCluster, _chance: random.Random) -> float:
     _disk(c).freeze(6.0)
     await asyncio.sleep(7.0)
     texts = [
-        one.explanation
-        for one in await c.list_incidents()
-        if one.fault == "storage.hang" and one.times.get("confirmed", 0.0) > now
+        incident.explanation
+        for incident in await c.list_incidents()
+        if incident.fault == "storage.hang" and incident.times.get("confirmed", 0.0) > now
     ]
     if not any(f"{len(c.nodes)} nodes" in text for text in texts):
         raise DrillError(f"it hung on all nodes, but the incidents say: {texts}")

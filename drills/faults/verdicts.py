@@ -54,7 +54,7 @@ async def spoil_step(c: CampaignCluster, rank: int, factor: str, *, by_gpu: bool
     node = c.job_nodes[rank]
     events = len(c.scheduler.events)
     skipped = set(skipped_steps(c.site.records()))
-    known = {one.incident for one in await c.list_incidents()}
+    known = {incident.incident for incident in await c.list_incidents()}
     spoiled = SpoiledStep(step=step, rank=rank, factor=factor, node=node if by_gpu else "")
     spoil(c.site.control(), spoiled)
     await until(lambda: _newest_step(c, attempt) >= step - 1, "the job makes no steps", 60.0)
@@ -62,8 +62,12 @@ async def spoil_step(c: CampaignCluster, rank: int, factor: str, *, by_gpu: bool
     verdicts: list[IncidentView] = []
 
     async def has_verdict() -> bool:
-        new = [one for one in await c.list_incidents() if one.incident not in known]
-        verdicts[:] = [one for one in new if one.details.verdict and "confirmed" in one.times]
+        new = [incident for incident in await c.list_incidents() if incident.incident not in known]
+        verdicts[:] = [
+            incident
+            for incident in new
+            if incident.details.verdict and "confirmed" in incident.times
+        ]
         return bool(verdicts)
 
     def is_past() -> bool:
@@ -71,8 +75,8 @@ async def spoil_step(c: CampaignCluster, rank: int, factor: str, *, by_gpu: bool
         return has_restarted and _newest_step(c, c.attempt) > step + _SKIPPED_AFTER
 
     def taken_out() -> set[str | None]:
-        webhooks = [one for one in c.scheduler.events[events:] if one.type in _TAKE_OUT]
-        return {one.webhook.node for one in webhooks if one.webhook is not None}
+        webhooks = [event for event in c.scheduler.events[events:] if event.type in _TAKE_OUT]
+        return {event.webhook.node for event in webhooks if event.webhook is not None}
 
     await until(has_verdict, "no verdict was given", _VERDICT_SECONDS)
     found = verdicts[0]

@@ -44,7 +44,9 @@ class NodeGroups:
     def __init__(self, node: str) -> None:
         mounts, groups = (Path("/proc/self", name).read_text() for name in ("mounts", "cgroup"))
         self.hierarchies = read_hierarchies(mounts, groups)
-        self.folders = [one.own / f"{PREFIX}{os.getpid()}-{node}" for one in self.hierarchies]
+        self.folders = [
+            hierarchy.own / f"{PREFIX}{os.getpid()}-{node}" for hierarchy in self.hierarchies
+        ]
 
     def create(self) -> None:
         """Create the groups, and remove those of drills that were killed. Raises OSError."""

@@ -214,16 +214,16 @@ class Cluster:
 
     def changes(self, event: str | None = None) -> list[IncidentChange]:
         return [
-            one
-            for one in self.out
-            if isinstance(one, IncidentChange) and event in (None, one.event)
+            decision
+            for decision in self.out
+            if isinstance(decision, IncidentChange) and event in (None, decision.event)
         ]
 
     def confirmed(self) -> list[str]:
-        return [one.fault for one in self.changes("confirmed")]
+        return [change.fault for change in self.changes("confirmed")]
 
     def actions(self) -> list[Action]:
-        return [one for one in self.out if isinstance(one, Action)]
+        return [decision for decision in self.out if isinstance(decision, Action)]
 
     def copies(self) -> list[CopyRequest]:
-        return [one for one in self.out if isinstance(one, CopyRequest)]
+        return [decision for decision in self.out if isinstance(decision, CopyRequest)]

@@ -44,7 +44,9 @@ def _finding_the_job(environment: Mapping[str, str]) -> Mapping[str, str]:
     folders = [
         folder
         for folder in environment["PYTHONPATH"].split(os.pathsep)
-        if not any(os.path.exists(Path(folder, one)) for one in ("drills.py", "drills/__init__.py"))
+        if not any(
+            os.path.exists(Path(folder, name)) for name in ("drills.py", "drills/__init__.py")
+        )
     ]
     return {**environment, "PYTHONPATH": os.pathsep.join(folders)}
 

@@ -56,9 +56,9 @@ def watch_settings(
     """
     files = SECRETS | (OWN if own_credentials else SHARED)
     named = "".join(
-        f'[[witness.members]]\nname = "{one.name}"\naddress = "{one.address}"\n'
-        f"http_port = {one.http_port}\nheartbeat_port = {one.heartbeat_port}\n"
-        for one in members
+        f'[[witness.members]]\nname = "{member.name}"\naddress = "{member.address}"\n'
+        f"http_port = {member.http_port}\nheartbeat_port = {member.heartbeat_port}\n"
+        for member in members
     )
     keys = "".join(f'{key} = "{folder}/secrets/{name}"\n' for name, key in files.items())
     return (
@@ -73,7 +73,7 @@ def node_settings(node: str, **keys: str | int | Mapping[str, str]) -> str:
     def written(value: str | int | Mapping[str, str]) -> str:
         if not isinstance(value, Mapping):
             return json.dumps(value)
-        return "{ " + ", ".join(f"{key} = {written(one)}" for key, one in value.items()) + " }"
+        return "{ " + ", ".join(f"{key} = {written(item)}" for key, item in value.items()) + " }"
 
     lines = "".join(f"{key} = {written(value)}\n" for key, value in keys.items())
     return f'\n[[fleet.nodes]]\nnode = "{node}"\n{lines}'

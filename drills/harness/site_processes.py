@@ -70,7 +70,9 @@ class SiteProcesses(Processes):
         """Wait until every witness answers and knows a leader."""
         members = self.config.get(WitnessSection).members
         self.until(
-            lambda: all((self.ask("/v1/status", one.name) or {}).get("leader") for one in members),
+            lambda: all(
+                (self.ask("/v1/status", member.name) or {}).get("leader") for member in members
+            ),
             "the witnesses have no leader",
             seconds,
         )
@@ -88,7 +90,9 @@ class SiteProcesses(Processes):
         security = self.config.get(SecuritySection)
         if not Path(security.operator_token_file).exists():  # `outrider up` is about to write it
             return None
-        (member,) = (one for one in self.config.get(WitnessSection).members if one.name == witness)
+        (member,) = (
+            member for member in self.config.get(WitnessSection).members if member.name == witness
+        )
         token = security.operator_tokens()[0]
         request = urllib.request.Request(  # noqa: S310
             member.url + path,

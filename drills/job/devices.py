@@ -59,7 +59,7 @@ def on_device(job: ParallelModel, device: Any) -> ParallelModel:
 
     def compute(*batch: torch.Tensor) -> torch.Tensor:
         return job.compute_gradients(
-            *(one.pin_memory().to(device, non_blocking=True) for one in batch)
+            *(tensor.pin_memory().to(device, non_blocking=True) for tensor in batch)
         )
 
     def compute_as_cpu(*batch: torch.Tensor) -> torch.Tensor:
@@ -83,7 +83,7 @@ class LateReader:
     def read(self, tensors: list[Any], use: Callable[..., None]) -> None:
         """Call `use` with the values of the tensors, in the order of these calls."""
         device = tensors[0].device
-        on_host = [one.to("cpu", non_blocking=True) for one in tensors]
+        on_host = [tensor.to("cpu", non_blocking=True) for tensor in tensors]
         if device.type == "cpu":
             use(*map(float, on_host))
             return

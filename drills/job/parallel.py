@@ -84,7 +84,7 @@ def clip(module: nn.Module, limit: float) -> torch.Tensor:
 
     The host does not wait for the device.
     """
-    gradients = [one.grad for one in module.parameters() if one.grad is not None]
+    gradients = [parameter.grad for parameter in module.parameters() if parameter.grad is not None]
     norm = _sum_of_squares(module, gradients).sqrt()
     factor = torch.where(norm > limit, torch.full_like(norm, limit) / norm, 1.0)
     for gradient in gradients:
@@ -95,7 +95,7 @@ def clip(module: nn.Module, limit: float) -> torch.Tensor:
 def _sum_of_squares(module: nn.Module, gradients: list[Any]) -> torch.Tensor:
     """Sum over local tensors: operations on DTensors take most of a small step's time."""
     total = torch.zeros((), dtype=torch.float64, device=next(module.parameters()).device)
-    is_sharded = any(hasattr(one, "to_local") for one in gradients)
+    is_sharded = any(hasattr(gradient, "to_local") for gradient in gradients)
     for gradient in gradients:
         copies = _copies(gradient) if is_sharded else 1.0
         total += _local(gradient).double().square().sum() / copies

@@ -366,7 +366,7 @@ def state_digest(model: torch.nn.Module, optimizer: torch.optim.Optimizer) -> st
     """Return a BLAKE2b digest of this rank's parameters and the optimizer's moments."""
     state = hashlib.blake2b(digest_size=16)
     for parameter in model.parameters():
-        tensors = [parameter, *(one for _, one in sorted(optimizer.state[parameter].items()))]
+        tensors = [parameter, *(value for _, value in sorted(optimizer.state[parameter].items()))]
         with torch.no_grad():
             for tensor in tensors:
                 local = tensor.to_local() if hasattr(tensor, "to_local") else tensor
@@ -466,7 +466,7 @@ def _train(
     pace = float(env.get("DRILL_PACE", "0"))
     read = env.get("DRILL_READ", "before")
     reads_itself = read != "never" and (read != "one-rank" or run.place.rank == 0)
-    skipped = {int(one) for one in env.get("DRILL_SKIP", "").split(",") if one}
+    skipped = {int(step) for step in env.get("DRILL_SKIP", "").split(",") if step}
     job.module.train()
     while not control.has_ended(run.next_step):
         begin = time.monotonic()
@@ -520,7 +520,7 @@ def _wrong_scores(
     """Return a context in which this rank's scores are wrong, if the step is spoiled here."""
     if spoiled is None or spoiled.rank != int(env["RANK"]) or spoiled.node not in ("", _node(env)):
         return contextlib.nullcontext()
-    head = next(one for name, one in module.named_modules() if name.endswith("head"))
+    head = next(submodule for name, submodule in module.named_modules() if name.endswith("head"))
     hook: contextlib.AbstractContextManager[object] = head.register_forward_hook(
         lambda _module, _inputs, scores: scores * float(spoiled.factor)
     )

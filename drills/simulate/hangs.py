@@ -164,7 +164,7 @@ class HangModel:
         for group in dict.fromkeys(program):
             base = STEPS_BEFORE * program.count(group) - 1
             upto = [
-                sum(1 for one in program[:end] if one == group) + base
+                sum(1 for entry in program[:end] if entry == group) + base
                 for end in (queued, begun, done)
             ]
             out[self._name(group)] = GroupRecord(

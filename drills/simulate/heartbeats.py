@@ -170,7 +170,7 @@ class Heartbeats:
     def _send_disturbed(self, row: int, start: float, until: float, out: list[Heartbeat]) -> None:
         """Add the heartbeats of a node that has outages."""
         name = self._names[row]
-        outages = sorted(self._outages.by_node[name], key=lambda one: (one.start, one.end))
+        outages = sorted(self._outages.by_node[name], key=lambda outage: (outage.start, outage.end))
         times = self._disturbed_times(row, outages, start, until)
         delays = self._jitter.delays(self._rng, (self._witnesses, len(times)))
         for column, t in enumerate(times):
@@ -212,8 +212,10 @@ class Heartbeats:
     @staticmethod
     def _incarnation(outages: list[NodeOutage], t: float) -> Incarnation | None:
         """Return the agent's incarnation at `t`; None while it does not run yet."""
-        boots = [one.end for one in outages if one.kind == "host_dead" and one.end <= t]
-        starts = [one.end for one in outages if one.kind == "agent_dead" and one.end <= t]
+        boots = [outage.end for outage in outages if outage.kind == "host_dead" and outage.end <= t]
+        starts = [
+            outage.end for outage in outages if outage.kind == "agent_dead" and outage.end <= t
+        ]
         if boots and t < max(boots) + BOOT_AGENT_SECONDS:
             return None
         return f"b{1 + len(boots)}", 1 + len(starts)

@@ -112,7 +112,9 @@ def load_mix(name: str, playable: frozenset[str]) -> Mix:
     if "=" in name:
         return _make(name, _parse_weights(name, playable), LLAMA3_PER_1000_NODE_DAYS)
     table = _table()
-    full = [one for one in table if one == name] or [one for one in table if one.startswith(name)]
+    full = [kind for kind in table if kind == name] or [
+        kind for kind in table if kind.startswith(name)
+    ]
     if len(full) != 1:
         near = get_close_matches(name, table, 3) or sorted(table)
         raise InputError(

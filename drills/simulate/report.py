@@ -64,7 +64,7 @@ class JobTime:
         running_since = 0.0
         useful = 0.0
         repeated = 0
-        for stop in sorted(self.stops, key=lambda one: one.t):
+        for stop in sorted(self.stops, key=lambda record: record.t):
             if stop.t >= running_since:
                 useful += stop.t - running_since
                 # A job starts with nothing unsaved, whatever it was resumed from.

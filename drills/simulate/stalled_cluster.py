@@ -70,23 +70,29 @@ def draw_job(rng: random.Random, style: Style) -> StalledJob:
 
 
 def in_step(job: StalledJob, rank: int, wanted: Callable[[Any], object]) -> list[int]:
-    return [at for at, one in enumerate(job.programs[rank]) if one.step == 1 and wanted(one)]
+    return [
+        at
+        for at, operation in enumerate(job.programs[rank])
+        if operation.step == 1 and wanted(operation)
+    ]
 
 
 def draw_hang(rng: random.Random, style: Style, kind: str) -> Stall:
     job = draw_job(rng, style)
     victim = rng.randrange(len(job.programs))
     if kind == "loader":
-        return Stall(kind, job, victim, in_step(job, victim, lambda one: one.place == "load")[0])
+        return Stall(
+            kind, job, victim, in_step(job, victim, lambda operation: operation.place == "load")[0]
+        )
     if kind == "host":
-        stop = rng.choice(in_step(job, victim, lambda one: one.place != "load"))
+        stop = rng.choice(in_step(job, victim, lambda operation: operation.place != "load"))
         place = rng.choice(("sleep", "lock", "loop"))
         has_lock = place == "loop" and rng.random() < 0.5
         return Stall(kind, job, victim, stop, place, has_lock=has_lock)
     if rng.random() < 0.8:
         kernels = in_step(job, victim, lambda op: not op.group and op.place not in ("load", "read"))
         return Stall("device in a kernel", job, victim, rng.choice(kernels), device="stuck")
-    stop = rng.choice(in_step(job, victim, lambda one: one.group))
+    stop = rng.choice(in_step(job, victim, lambda operation: operation.group))
     if rng.random() < 0.5:
         return Stall("device at a collective's end", job, victim, stop, device="finished")
     return Stall("device within a collective", job, victim, stop, device="stuck")
@@ -97,7 +103,7 @@ def draw_pause(rng: random.Random, style: Style, kind: str) -> Stall:
     victim = 0 if kind.startswith("rank 0") else rng.randrange(len(job.programs))
     place = dict(zip(PAUSES, ("save", "evaluate", "compile", "load", ""), strict=True))[kind]
     at = "forward" if place == "compile" else "load"
-    stop = in_step(job, victim, lambda one: one.place == at)[0]
+    stop = in_step(job, victim, lambda operation: operation.place == at)[0]
     has_lock = place == "save" and rng.random() < 0.3
     return Stall(kind, job, victim, stop, place, has_lock=has_lock, is_pause=True)
 
@@ -113,7 +119,9 @@ def answers(
         if stall.kind == "all evaluate":  # each node is seen at another moment
             job.run(stall.victim, rng.randrange(len(job.programs[stall.victim])), "finished")
         ranks = range(first, first + stall.gpus)
-        lines = {one: job.stack(one, stall.place if one == stall.victim else "") for one in ranks}
+        lines = {
+            rank: job.stack(rank, stall.place if rank == stall.victim else "") for rank in ranks
+        }
         for rank in ranks:
             if (at := job.device_place(rank)) and not (stall.has_lock and rank == stall.victim):
                 lines[rank].append(at.line())
@@ -159,29 +167,32 @@ def play(
     asked: set[str] = set()
     while cluster.now < began + (PAUSE_SECONDS if stall.is_pause else seconds):
         cluster.run(1)
-        for _ in {one.decision_id for one in cluster.copies() if one.stalled} - asked:
+        for _ in {request.decision_id for request in cluster.copies() if request.stalled} - asked:
             signals = [
-                Signal(t=cluster.now, **one) for one in answers(stall, rng, timing, stacks, lost)
+                Signal(t=cluster.now, **answer)
+                for answer in answers(stall, rng, timing, stacks, lost)
             ]
             outcome.bytes_per_request = len(encode_batch(signals))
             before = time.process_time()
             for signal in signals:
                 cluster.deliver(signal)
             outcome.judging_seconds += (time.process_time() - before) / len(cluster.engines)
-        asked = {one.decision_id for one in cluster.copies()}
+        asked = {request.decision_id for request in cluster.copies()}
         if cluster.now < began + LIMIT_SECONDS - 1:
-            outcome.restarted_early = any(one.action == "restart" for one in cluster.actions())
+            outcome.restarted_early = any(
+                action.action == "restart" for action in cluster.actions()
+            )
             for change in cluster.changes()[-1:]:
                 outcome.fault, outcome.rank = change.fault, change.subject.rank
                 outcome.explanation = change.explanation
     if stall.is_pause:
         cluster.stepping = True
         cluster.run(5)
-        outcome.restarted_early = any(one.action == "restart" for one in cluster.actions())
+        outcome.restarted_early = any(action.action == "restart" for action in cluster.actions())
     outcome.requests = len(asked)
     outcome.quarantined = {
-        one.target.node
-        for one in cluster.actions()
-        if one.action == "quarantine" and isinstance(one.target, NodeTarget)
+        action.target.node
+        for action in cluster.actions()
+        if action.action == "quarantine" and isinstance(action.target, NodeTarget)
     }
     return outcome

@@ -98,7 +98,7 @@ class _Program:
     def own_work(self, *, goes_on: bool = False) -> Iterator[None]:
         first = len(self.operations)
         yield
-        kernels = [one for one in self.operations[first:] if not one.group]
+        kernels = [operation for operation in self.operations[first:] if not operation.group]
         kernels[0].marks.append(("started", True))
         kernels[-1].marks.append(("completed", goes_on))
 
@@ -225,7 +225,7 @@ class StalledJob:
                 if rank in readers:
                     program.add("read")
             self.programs.append(program.operations)
-            self._parties.update(key for one in program.operations for key in one.keys)
+            self._parties.update(key for operation in program.operations for key in operation.keys)
         #: For each rank: operations that its host has done, and those started and completed.
         self.host: list[int] = []
         self._started: list[set[int]] = []
@@ -260,18 +260,20 @@ class StalledJob:
         started, completed = self._started[rank], self._completed[rank]
         before = len(started) + len(completed)
         busy: set[str] = set()
-        for at, one in enumerate(self.programs[rank][: self.host[rank]]):
-            if at in completed or one.group in busy:
+        for at, operation in enumerate(self.programs[rank][: self.host[rank]]):
+            if at in completed or operation.group in busy:
                 continue
-            if one.awaits is not None and one.awaits not in completed:
+            if operation.awaits is not None and operation.awaits not in completed:
                 break
             if at not in started:
                 started.add(at)
-                self._arrived.update(one.keys if at != stop or how == "finished" else ())
-            if at != stop and all(self._arrived[key] == self._parties[key] for key in one.keys):
+                self._arrived.update(operation.keys if at != stop or how == "finished" else ())
+            if at != stop and all(
+                self._arrived[key] == self._parties[key] for key in operation.keys
+            ):
                 completed.add(at)
-            elif one.group:
-                busy.add(one.group)
+            elif operation.group:
+                busy.add(operation.group)
             else:
                 break  # all streams wait for the kernels that were queued before
         return len(started) + len(completed) > before
@@ -296,15 +298,18 @@ class StalledJob:
         """Return the last of the SDK's marks that a rank's device has passed."""
         marks = []
         is_reached = True
-        for at, one in enumerate(self.programs[rank]):
+        for at, operation in enumerate(self.programs[rank]):
             is_queued = at < self.host[rank]
             moments = {
                 "reached": is_queued and is_reached,
                 "started": at in self._started[rank],
                 "completed": at in self._completed[rank],
             }
-            marks += [(one.step, is_own, is_queued, moments[when]) for when, is_own in one.marks]
-            is_reached = is_reached if one.group else moments["completed"]
+            marks += [
+                (operation.step, is_own, is_queued, moments[when])
+                for when, is_own in operation.marks
+            ]
+            is_reached = is_reached if operation.group else moments["completed"]
         passed = sum(has_passed for *_, has_passed in marks)
         queued = sum(is_queued for _, _, is_queued, _ in marks)
         if not (passed and self.is_marked):
@@ -324,30 +329,30 @@ class StalledJob:
         status: dict[str, dict[str, int]] = {}
         entries: list[dict[str, Any]] = []
         counters: dict[str, dict[str, int]] = {}
-        for at, one in enumerate(self.programs[rank][: self.host[rank]]):
-            if not one.group:
+        for at, operation in enumerate(self.programs[rank][: self.host[rank]]):
+            if not operation.group:
                 continue
             is_started = timing and at in self._started[rank]
             is_completed = at in self._completed[rank]
             # Collectives and transfers overwrite the same three numbers.
-            mine = status.setdefault(names[one.group], {})
+            mine = status.setdefault(names[operation.group], {})
             for word, is_so in (
                 ("enqueued", True),
                 ("started", is_started),
                 ("completed", is_completed),
             ):
                 key = f"last_{word}_collective"
-                mine[key] = one.seq if is_so else mine.get(key, -1)
+                mine[key] = operation.seq if is_so else mine.get(key, -1)
             state = "completed" if is_completed else "started" if is_started else "scheduled"
             # Every entry has both counters of its group.
-            counts = counters.setdefault(one.group, {"collective_seq_id": 0, "p2p_seq_id": 0})
-            counts["p2p_seq_id" if one.transfers else "collective_seq_id"] = one.seq
-            for name, has_events in self._titles(rank, one):
+            counts = counters.setdefault(operation.group, {"collective_seq_id": 0, "p2p_seq_id": 0})
+            counts["p2p_seq_id" if operation.transfers else "collective_seq_id"] = operation.seq
+            for name, has_events in self._titles(rank, operation):
                 entries.append(
                     {
                         "record_id": len(entries),
-                        "pg_id": int(names[one.group]),
-                        "process_group": [names[one.group], f"mesh_{one.group}"],
+                        "pg_id": int(names[operation.group]),
+                        "process_group": [names[operation.group], f"mesh_{operation.group}"],
                         "is_p2p": name.startswith(("send", "recv")),
                         **counts,
                         "profiling_name": f"nccl:{name}",
@@ -357,11 +362,14 @@ class StalledJob:
                 )
         return {"version": "2.10", "pg_config": config, "pg_status": status, "entries": entries}
 
-    def _titles(self, rank: int, one: Operation) -> Iterator[tuple[str, bool]]:
+    def _titles(self, rank: int, operation: Operation) -> Iterator[tuple[str, bool]]:
         """Yield the entries of an operation, and whether their state is ever updated."""
-        members = self.groups[rank][one.group]
-        for op, peer in one.transfers:
+        members = self.groups[rank][operation.group]
+        for op, peer in operation.transfers:
             arrow = "->" if op == "send" else "<-"
-            yield f"{op} {members.index(rank)}{arrow}{members.index(peer)}", len(one.transfers) == 1
-        if len(one.transfers) != 1:
-            yield one.name or "coalesced", True
+            yield (
+                f"{op} {members.index(rank)}{arrow}{members.index(peer)}",
+                len(operation.transfers) == 1,
+            )
+        if len(operation.transfers) != 1:
+            yield operation.name or "coalesced", True

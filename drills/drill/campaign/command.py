@@ -105,7 +105,7 @@ class Campaign:
         if not await self._steps_on(10, 60.0):
             raise DrillError(f"the job makes no steps; see {self.cluster.site.folder / 'logs'}")
         await self.cluster.repair()
-        self._known = {one.incident for one in await self.cluster.list_incidents()}
+        self._known = {incident.incident for incident in await self.cluster.list_incidents()}
         for number in range(self.done, len(self.plan)):
             chance = random.Random(f"{self.cluster.seed}/{number}")  # noqa: S311
             await asyncio.sleep(chance.uniform(*GAP_SECONDS))
@@ -122,7 +122,9 @@ class Campaign:
                 await self._steps_on(10, JOB_UP_SECONDS)
             if outcome.failures:
                 self._attempt = self.cluster.attempt
-                self._known |= {one.incident for one in await self.cluster.list_incidents()}
+                self._known |= {
+                    incident.incident for incident in await self.cluster.list_incidents()
+                }
             with self.results.open("ab") as file:
                 file.write(msgspec.json.encode(outcome) + b"\n")
             self.log(_line(outcome, len(self.plan)))
@@ -157,19 +159,23 @@ class Campaign:
             failures.append(f"{lost_steps} finished steps ran again")
         if restarts > kind.restarts[1]:
             failures.append(f"{restarts} restarts, at most {kind.restarts[1]} were to come")
-        seen = [one for one in await cluster.list_incidents() if one.incident not in self._known]
-        self._known |= {one.incident for one in seen}
+        seen = [
+            incident
+            for incident in await cluster.list_incidents()
+            if incident.incident not in self._known
+        ]
+        self._known |= {incident.incident for incident in seen}
         failures += [
-            f"{one.fault} was confirmed as well ({one.response})"
-            for one in seen
-            if one.needs_attention
-            and one.state not in DOUBTED
-            and one.fault not in (*kind.faults, *kind.also)
+            f"{other.fault} was confirmed as well ({other.response})"
+            for other in seen
+            if other.needs_attention
+            and other.state not in DOUBTED
+            and other.fault not in (*kind.faults, *kind.also)
             # An exit may be reported before its cause, and must then become part of that incident.
             and not (
-                one.fault == "job.rank_exit"
+                other.fault == "job.rank_exit"
                 and incident is not None
-                and one.details.merged_into == incident.incident
+                and other.details.merged_into == incident.incident
             )
         ]
         confirm_t = incident.times.get("confirmed") if incident is not None else None
@@ -200,13 +206,13 @@ class Campaign:
     async def _confirmed(self, kind: FaultKind, deadline: float) -> IncidentView | None:
         """Wait for an incident of the kind's classes."""
         while True:
-            for one in await self.cluster.list_incidents():
+            for incident in await self.cluster.list_incidents():
                 if (
-                    one.incident not in self._known
-                    and one.fault in kind.faults
-                    and one.state not in DOUBTED
+                    incident.incident not in self._known
+                    and incident.fault in kind.faults
+                    and incident.state not in DOUBTED
                 ):
-                    return one
+                    return incident
             if time.monotonic() > deadline:
                 return None
             await asyncio.sleep(0.3)
@@ -421,8 +427,8 @@ async def run_campaign(
     return CampaignReport(
         job=settings.job,
         faults=len(outcomes),
-        passed=sum(not one.failures for one in outcomes),
-        restarts=sum(one.restarts for one in outcomes),
+        passed=sum(not outcome.failures for outcome in outcomes),
+        restarts=sum(outcome.restarts for outcome in outcomes),
         steps=compared,
         differences=differences,
         kinds=summarize(outcomes),
@@ -528,9 +534,11 @@ def print_report(report: CampaignReport) -> None:
             str(line.lost_steps_max),
         )
     console.print(table)
-    for one in report.outcomes:
-        for failure in one.failures:
-            console.print(f"[red]{one.number + 1} {one.kind}[/]: {failure}", highlight=False)
+    for outcome in report.outcomes:
+        for failure in outcome.failures:
+            console.print(
+                f"[red]{outcome.number + 1} {outcome.kind}[/]: {failure}", highlight=False
+            )
     for difference in report.differences:
         console.print(f"[red]{difference}[/]", highlight=False)
     training = (

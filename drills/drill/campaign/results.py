@@ -70,21 +70,21 @@ class KindSummary(msgspec.Struct, frozen=True, kw_only=True):
 def summarize(outcomes: list[Outcome]) -> list[KindSummary]:
     """Return one line for each kind, in the order in which they first came."""
     found = []
-    for kind in dict.fromkeys(one.kind for one in outcomes):
-        some = [one for one in outcomes if one.kind == kind]
-        confirm = [one.confirm_s for one in some if one.confirm_s is not None]
-        first = [one.first_step_s for one in some if one.first_step_s is not None]
+    for kind in dict.fromkeys(outcome.kind for outcome in outcomes):
+        some = [outcome for outcome in outcomes if outcome.kind == kind]
+        confirm = [outcome.confirm_s for outcome in some if outcome.confirm_s is not None]
+        first = [outcome.first_step_s for outcome in some if outcome.first_step_s is not None]
         found.append(
             KindSummary(
                 kind=kind,
                 count=len(some),
-                passed=sum(not one.failures for one in some),
+                passed=sum(not outcome.failures for outcome in some),
                 confirm_p50_s=percentile(confirm, 50),
                 confirm_p99_s=percentile(confirm, 99),
                 first_step_p50_s=percentile(first, 50),
                 first_step_p99_s=percentile(first, 99),
-                restarts=sum(one.restarts for one in some),
-                lost_steps_max=max(one.lost_steps for one in some),
+                restarts=sum(outcome.restarts for outcome in some),
+                lost_steps_max=max(outcome.lost_steps for outcome in some),
             )
         )
     return found
@@ -219,12 +219,12 @@ def draw_picture(
     axes.plot(steps, means, lw=7, color="#c9d7e8", solid_capstyle="round", label="without faults")
     steps, means = smooth(losses)
     axes.plot(steps, means, lw=1.4, color="#1a1a1a", label=f"with {len(outcomes)} faults")
-    present = [group for group in GROUPS if any(_group(one) == group for one in outcomes)]
+    present = [group for group in GROUPS if any(_group(outcome) == group for outcome in outcomes)]
     for row, group in enumerate(reversed(present)):
         _, colour = GROUPS[group]
-        some = [one for one in outcomes if _group(one) == group]
-        top.vlines([one.step for one in some], row + 0.14, row + 0.86, color=colour, lw=2.2)
-        restarted = [one.step for one in some if one.restarts]
+        some = [outcome for outcome in outcomes if _group(outcome) == group]
+        top.vlines([outcome.step for outcome in some], row + 0.14, row + 0.86, color=colour, lw=2.2)
+        restarted = [outcome.step for outcome in some if outcome.restarts]
         axes.vlines(
             restarted,
             0,
@@ -236,7 +236,7 @@ def draw_picture(
             zorder=0,
         )
     names = [
-        f"{GROUPS[group][0]}  {sum(_group(one) == group for one in outcomes)}"
+        f"{GROUPS[group][0]}  {sum(_group(outcome) == group for outcome in outcomes)}"
         for group in reversed(present)
     ]
     top.set_yticks([row + 0.5 for row in range(len(present))], names, fontsize=8.5)
@@ -250,9 +250,9 @@ def draw_picture(
         top.spines[side].set_visible(False)
     for side in ("top", "right"):
         axes.spines[side].set_visible(False)
-    restarts = sum(one.restarts for one in outcomes)
+    restarts = sum(outcome.restarts for outcome in outcomes)
     parts = [f"One training job, {len(outcomes)} faults, {restarts} restarts"]
-    if all(not one.failures for one in outcomes):
+    if all(not outcome.failures for outcome in outcomes):
         parts.append("no help from operators")
     if is_equal:
         parts.append("the same losses to the bit")

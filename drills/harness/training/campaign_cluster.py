@@ -117,19 +117,19 @@ class CampaignCluster(DrillCluster):
 
     def attempts_after(self, attempt: int) -> list[int]:
         """Return the later starts of the job."""
-        return sorted(one for one in self.starts.read() if one > attempt)
+        return sorted(started for started in self.starts.read() if started > attempt)
 
     def last_step(self, attempt: int) -> StepRecord | None:
         """Return the newest step that every rank has finished in an attempt, or None."""
         found = [_last_record(path) for path in self._records(attempt)]
-        steps = [one for one in found if one is not None]
-        return min(steps, key=lambda one: one.step) if len(steps) == WORLD else None
+        steps = [record for record in found if record is not None]
+        return min(steps, key=lambda record: record.step) if len(steps) == WORLD else None
 
     def first_step(self, attempt: int) -> StepRecord | None:
         """Return the record of the rank that finished its first step last; None: one has not."""
         found = [_first_record(path) for path in self._records(attempt)]
-        steps = [one for one in found if one is not None]
-        return max(steps, key=lambda one: one.end) if len(steps) == WORLD else None
+        steps = [record for record in found if record is not None]
+        return max(steps, key=lambda record: record.end) if len(steps) == WORLD else None
 
     def lost_steps(self, since: int) -> int:
         """Return how many steps ran again that any rank had finished with a finite loss.
@@ -141,9 +141,11 @@ class CampaignCluster(DrillCluster):
         newest = -1
         for attempt in (since, *self.attempts_after(since)):
             paths = self._records(attempt)
-            if firsts := [one.step for one in map(_first_record, paths) if one is not None]:
+            if firsts := [
+                record.step for record in map(_first_record, paths) if record is not None
+            ]:
                 lost += max(0, newest - min(firsts) + 1)
-                lasts = [one.step for one in map(_last_record, paths) if one is not None]
+                lasts = [record.step for record in map(_last_record, paths) if record is not None]
                 newest = max(lasts, default=newest)
         return lost
 
@@ -179,9 +181,9 @@ class CampaignCluster(DrillCluster):
         for witness in WITNESSES:
             if (listed := await self.ask(witness, "/v1/incidents")) is not None:
                 found = listed["incidents"] if isinstance(listed, dict) else listed
-                views = [read_view(IncidentView, one) for one in found]
+                views = [read_view(IncidentView, document) for document in found]
                 # The agents also find other training jobs that run on this machine.
-                return [one for one in views if one.subject.job in (None, JOB)]
+                return [view for view in views if view.subject.job in (None, JOB)]
         return []
 
     async def operate(self, command: str, **body: Any) -> None:

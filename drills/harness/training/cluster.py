@@ -175,12 +175,12 @@ class DrillCluster:
     def ranks(self) -> list[StartedRank]:
         """The ranks of the newest start, in their order."""
         attempt = self.attempt
-        return [one for _, one in sorted(self.starts.read().get(attempt, {}).items())]
+        return [start for _, start in sorted(self.starts.read().get(attempt, {}).items())]
 
     @property
     def job_nodes(self) -> list[str]:
         """The nodes of the job's slots."""
-        return [one.node for one in self.ranks]
+        return [start.node for start in self.ranks]
 
     def has_started_after(self, attempt: int) -> bool:
         """Return whether all ranks of a later attempt have started."""
@@ -188,8 +188,8 @@ class DrillCluster:
 
     def rank_pid(self, rank: int) -> int:
         """Return a rank's pid; raises DrillError if it does not run."""
-        for one in self.ranks:
-            if one.rank == rank and (pid := self.nodes[one.node].find_rank(one.pid)):
+        for start in self.ranks:
+            if start.rank == rank and (pid := self.nodes[start.node].find_rank(start.pid)):
                 return pid
         raise DrillError(f"rank {rank} does not run")
 
@@ -205,13 +205,15 @@ class DrillCluster:
         events = list(self.scheduler.events)
         places: dict[int, str] = {}
         for attempt, ranks in sorted(self.starts.read().items()):
-            for rank, one in ranks.items():
-                if places.get(rank, one.node) != one.node:
-                    events.append(SchedulerEvent(t=one.t, what="replaced", slot=rank, to=one.node))
-                places[rank] = one.node
+            for rank, start in ranks.items():
+                if places.get(rank, start.node) != start.node:
+                    events.append(
+                        SchedulerEvent(t=start.t, what="replaced", slot=rank, to=start.node)
+                    )
+                places[rank] = start.node
                 events.append(
                     SchedulerEvent(
-                        t=one.t, what="rank_started", node=one.node, rank=rank, attempt=attempt
+                        t=start.t, what="rank_started", node=start.node, rank=rank, attempt=attempt
                     )
                 )
         return sorted(events, key=lambda event: event.t)
@@ -229,15 +231,16 @@ class DrillCluster:
             if listed is not None:
                 found = listed["incidents"] if isinstance(listed, dict) else listed
                 incidents = [
-                    await self.ask(witness, f"/v1/incidents/{one['incident']}") for one in found
+                    await self.ask(witness, f"/v1/incidents/{incident['incident']}")
+                    for incident in found
                 ]
                 return [
                     StoredIncident(
-                        incident=one["incident"],
-                        state=one["state"],
-                        json=msgspec.Raw(msgspec.json.encode(one)),
+                        incident=incident["incident"],
+                        state=incident["state"],
+                        json=msgspec.Raw(msgspec.json.encode(incident)),
                     )
-                    for one in incidents
-                    if one is not None
+                    for incident in incidents
+                    if incident is not None
                 ]
         raise DrillError("no witness answers")

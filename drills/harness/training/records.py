@@ -49,16 +49,16 @@ class RunRecords:
     @property
     def attempts(self) -> int:
         """Number of attempts."""
-        return max((max(one) for one in self.ranks if one), default=0)
+        return max((max(attempts) for attempts in self.ranks if attempts), default=0)
 
     def last(self) -> list[RankAttempt]:
         """Return the newest attempt of each rank."""
-        return [one.get(self.attempts, RankAttempt()) for one in self.ranks]
+        return [attempts.get(self.attempts, RankAttempt()) for attempts in self.ranks]
 
     @property
     def digests(self) -> list[str]:
         """Each rank's digest of its parameters at the end; empty if one is missing."""
-        found = [one.digest for one in self.last()]
+        found = [attempt.digest for attempt in self.last()]
         return [digest for digest in found if digest is not None] if all(found) else []
 
     @property
@@ -69,25 +69,27 @@ class RunRecords:
     @property
     def restored_t(self) -> float | None:
         """When the last rank had loaded and verified its snapshot."""
-        times = [one.restored_t for one in self.last()]
+        times = [attempt.restored_t for attempt in self.last()]
         return max(time for time in times if time is not None) if all(times) and times else None
 
     @property
     def first_step_t(self) -> float | None:
         """When the last rank had finished its first step of the newest attempt."""
-        firsts = [min(one.steps) for one in self.last() if one.steps]
+        firsts = [min(attempt.steps) for attempt in self.last() if attempt.steps]
         if len(firsts) < len(self.ranks):
             return None
-        return max(one.steps[first].end for one, first in zip(self.last(), firsts, strict=True))
+        return max(
+            attempt.steps[first].end for attempt, first in zip(self.last(), firsts, strict=True)
+        )
 
     @property
     def repeated_steps(self) -> int:
         """Number of steps that were finished in an older attempt and run again in the newest."""
-        again = {step for one in self.last() for step in one.steps}
+        again = {step for attempt in self.last() for step in attempt.steps}
         before = {
             step
-            for one in self.ranks
-            for attempt, held in one.items()
+            for attempts in self.ranks
+            for attempt, held in attempts.items()
             if attempt < self.attempts
             for step in held.steps
         }
@@ -95,7 +97,11 @@ class RunRecords:
 
     def steps_after_restart(self) -> list[int]:
         """Return the steps that every rank finished in the newest attempt."""
-        common = set.intersection(*(set(one.steps) for one in self.last())) if self.ranks else set()
+        common = (
+            set.intersection(*(set(attempt.steps) for attempt in self.last()))
+            if self.ranks
+            else set()
+        )
         return sorted(common)
 
     def _newest(self, rank: int, step: int) -> StepRecord | None:
@@ -113,7 +119,9 @@ class RunRecords:
 
     def mean_losses(self) -> dict[int, float]:
         """Return the mean loss over all ranks by step, from the newest attempt that ran it."""
-        steps = sorted({step for one in self.ranks for held in one.values() for step in held.steps})
+        steps = sorted(
+            {step for attempts in self.ranks for held in attempts.values() for step in held.steps}
+        )
         curves = {}
         for step in steps:
             losses = [

@@ -131,7 +131,7 @@ def rank_of(episode: Episode, victim: Victim) -> int:
 
 def report_transport_errors(episode: Episode, node: str, t: float, count: int = 3) -> None:
     """Have `count` ranks on other nodes run out of retries towards `node`."""
-    address = next(one.address for one in episode.cell.fleet.nodes if one.node == node)
+    address = next(machine.address for machine in episode.cell.fleet.nodes if machine.node == node)
     others = [member for member in episode.cell.members if member != node]
     size = min(count, len(others))
     for index in episode.rng.choice(len(others), size=size, replace=False).tolist():

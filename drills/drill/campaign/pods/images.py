@@ -84,7 +84,7 @@ def write_base(base: Path) -> None:
         os.utime(source, (seconds, seconds))
     # The originals: conda's modules find their libraries by a path relative to their own.
     copied = Path(f"{base}{library}").glob("lib-dynload/*.so")
-    modules = [str(library / "lib-dynload" / one.name) for one in copied]
+    modules = [str(library / "lib-dynload" / path.name) for path in copied]
     shared = set(re.findall(r"\s(/\S+) \(", _output("ldd", str(python), *_TOOLS, *modules)))
     shared |= set(re.findall(_EXPECTED, _output("ldconfig", "-p")))
     for file in (python, *_TOOLS, *shared, *Path("/usr/share/python-wheels").glob("*")):

@@ -47,7 +47,7 @@ def check_machine(folder: Path) -> None:
 def check_images(folder: Path) -> None:
     """Raise InputError unless the nodes can import all images from `folder`."""
     _check_visible(folder, "--images")
-    if missing := [one.name for one in archives(folder).values() if not one.is_file()]:
+    if missing := [archive.name for archive in archives(folder).values() if not archive.is_file()]:
         advice = f"python -m {archives.__module__} DIR builds them"
         raise InputError(f"lacks {', '.join(missing)}; {advice}", file=str(folder), key="--images")
 

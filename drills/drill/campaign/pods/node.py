@@ -26,9 +26,11 @@ class PodNode(DrillNode):
 
     async def connect(self) -> None:
         site = self._pod_site
-        others = [one for one in (CONTROL_NODE, *site.nodes) if one != self.name]
+        others = [node for node in (CONTROL_NODE, *site.nodes) if node != self.name]
         lines = ["echo 1 > /proc/sys/net/ipv4/ip_forward"]  # of the node's network alone
-        lines += [f"ip route add {site.pod_range(one)} via {site.address(one)}" for one in others]
+        lines += [
+            f"ip route add {site.pod_range(node)} via {site.address(node)}" for node in others
+        ]
         if self.name == CONTROL_NODE:  # it is in the hub's network
             lines.append(f"ip route add {SERVICE_RANGE} dev bridge0")
         else:
@@ -78,8 +80,8 @@ class PodNode(DrillNode):
         return self._groups.pids()
 
     def find_rank(self, pid: int) -> int | None:
-        for one in self.pids("drills.job"):
-            lines = read_process_file(one, "status").splitlines()
+        for host_pid in self.pids("drills.job"):
+            lines = read_process_file(host_pid, "status").splitlines()
             if any(line.startswith("NSpid:") and int(line.split()[-1]) == pid for line in lines):
-                return one
+                return host_pid
         return None

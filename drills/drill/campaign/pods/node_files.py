@@ -85,14 +85,14 @@ conf_dir = {networks}
 
 def cni_folder() -> str | None:
     """Return the folder of the CNI plugins; None: they are not installed."""
-    return next((one for one in CNI_FOLDERS if Path(one, "ptp").exists()), None)
+    return next((folder for folder in CNI_FOLDERS if Path(folder, "ptp").exists()), None)
 
 
 def write_node_files(site: PodSite, name: str, folder: Path, groups: NodeGroups) -> None:
     """Write `boot.sh`, which runs in `folder` as the first process of the node's namespaces."""
     logs = site.folder / "logs" / name
-    for one in (folder / "lib", folder / "cni", logs, site.kernel_log(name).parent):
-        one.mkdir(parents=True, exist_ok=True)
+    for path in (folder / "lib", folder / "cni", logs, site.kernel_log(name).parent):
+        path.mkdir(parents=True, exist_ok=True)
     site.kernel_log(name).touch()
     routes = [{"dst": "0.0.0.0/0"}]
     addresses = {"type": "host-local", "subnet": site.pod_range(name), "routes": routes}
@@ -116,9 +116,9 @@ def boot_script(site: PodSite, name: str, groups: NodeGroups) -> str:
     ]
     # Mounted again within the node's cgroup namespace, a hierarchy shows the node's group alone.
     cgroups = [
-        f"umount {one.mount_point}\n"
-        f"mount -t {one.file_system} -o {one.options} cgroup {one.mount_point}"
-        for one in groups.hierarchies
+        f"umount {hierarchy.mount_point}\n"
+        f"mount -t {hierarchy.file_system} -o {hierarchy.options} cgroup {hierarchy.mount_point}"
+        for hierarchy in groups.hierarchies
     ]
     is_control = name == CONTROL_NODE
     parts = ("base", "witness" if is_control else "agent")

@@ -26,7 +26,7 @@ class KubernetesJobs(DrillScheduler):
     async def node_is_up(self, node: DrillNode) -> None:
         async def is_ready() -> bool:
             found = await self.control_plane.get(f"/api/v1/nodes/{node.name}")
-            taints = {one["key"] for one in found["spec"].get("taints", ())}
+            taints = {taint["key"] for taint in found["spec"].get("taints", ())}
             if taints.isdisjoint(
                 {"node.kubernetes.io/not-ready", "node.kubernetes.io/unreachable"}
             ):
