@@ -299,7 +299,9 @@ class ConsoleSite:
     def put(self, *pictures: dict[str, Any], refused: str | None = None) -> None:
         """Write incidents as a leader does."""
         writes = [
-            incident_write(one, line) for one in pictures for line in make_history(one, refused)
+            incident_write(incident, line)
+            for incident in pictures
+            for line in make_history(incident, refused)
         ]
         self.do(self._commit(tuple(writes)))
 

@@ -206,7 +206,7 @@ class AgentClient:
         """Read one line."""
         while b"\n" not in self._received:
             chunk, descriptors, _, _ = socket.recv_fds(self._socket, 65536, 3)
-            self.files += [io.FileIO(one, "r+") for one in descriptors]
+            self.files += [io.FileIO(descriptor, "r+") for descriptor in descriptors]
             self._received += chunk or b"\n"
         text, _, self._received = self._received.partition(b"\n")
         line: dict[str, Any] = json.loads(text)

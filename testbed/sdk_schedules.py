@@ -46,7 +46,7 @@ class Momentum(torch.optim.Optimizer):  # type: ignore[misc]
         super().__init__([weight], {"lr": 0.1})
         moment = torch.zeros_like(weight)
         self.state[weight] = {"step": torch.zeros(()), "moment": moment}
-        self.views = [memory.host_view(one) for one in (weight.detach(), weight.grad, moment)]
+        self.views = [memory.host_view(tensor) for tensor in (weight.detach(), weight.grad, moment)]
 
     def step(self) -> None:
         (state,) = self.state.values()
@@ -114,7 +114,11 @@ class Rank:
     def copies(self) -> dict[int, object]:
         """Return the state in each half that is labelled whole, by its step."""
         area = self.run.copier.area
-        trees = {one.step: read_shard(area.view(one)).tree for one in area.whole()} if area else {}
+        trees = (
+            {label.step: read_shard(area.view(label)).tree for label in area.whole()}
+            if area
+            else {}
+        )
         return {
             step: plain({key: tree[key] for key in ("model", "optimizer", "scheduler")})
             for step, tree in trees.items()
@@ -131,7 +135,7 @@ class Rank:
 def plain(tree: Any) -> Any:
     """Return a tree with lists in place of tensors."""
     if isinstance(tree, dict):
-        return {key: plain(one) for key, one in tree.items()}
+        return {key: plain(value) for key, value in tree.items()}
     return tree.tolist() if isinstance(tree, torch.Tensor) else tree
 
 

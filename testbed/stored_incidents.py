@@ -23,7 +23,7 @@ def incident_write(record: dict[str, Any], line: dict[str, Any], state: str = ""
 
 async def read_incidents(ledger: Ledger, limit: int = 200) -> Any:
     """Return the incidents of a ledger as JSON objects, last changed first."""
-    return [msgspec.json.decode(one.json) for one in await ledger.incidents(limit)]
+    return [msgspec.json.decode(incident.json) for incident in await ledger.incidents(limit)]
 
 
 async def read_incident(ledger: Ledger, name: str) -> Any:

@@ -121,7 +121,7 @@ class LargeJobNode:
         )
         self._outgoing = OutgoingSignals(
             self._send,
-            lambda: all(one.reads_summaries for one in self.senders),
+            lambda: all(sender.reads_summaries for sender in self.senders),
             Policy().gpu_slow_ratio,
         )
         self._manager = RankManager(
@@ -217,7 +217,7 @@ class LargeJobNode:
             )
             loop.call_later(AgentSection().probe_seconds, self._emit_now, probe)
         elif order.order == "publish" and self.is_ready:
-            ranks = [one.rank for one in self._ranks]
+            ranks = [rank.rank for rank in self._ranks]
             data = {"cause": "emergency", "incident": order.incident, "fence": order.fence}
             self._report_snapshot(ranks, {"state": "begin", **data})
             path = f"/snapshots/{JOB}/fence-{order.fence}/step-{self._around.step}/MANIFEST"

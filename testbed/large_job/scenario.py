@@ -73,7 +73,9 @@ class LargeJob:
         first = self._site.nodes[0]
 
         def runs() -> bool:
-            if first.attempt <= after or any(one.attempt == first.attempt for one in self._broken):
+            if first.attempt <= after or any(
+                broken.attempt == first.attempt for broken in self._broken
+            ):
                 return False
             return len(self._nodes_of(first.attempt)) == self._size
 
@@ -103,11 +105,17 @@ class LargeJob:
         counts = used.counts
         self.figures |= {
             f"{scene}_seconds": used.t,
-            f"{scene}_witness_cpu_seconds": max(used.cpu_seconds[one] for one in self._witnesses),
-            f"{scene}_witness_bytes": max(counts[f"bytes to {one}"] for one in self._witnesses),
-            f"{scene}_witness_signals": max(counts[f"signals to {one}"] for one in self._witnesses),
+            f"{scene}_witness_cpu_seconds": max(
+                used.cpu_seconds[witness] for witness in self._witnesses
+            ),
+            f"{scene}_witness_bytes": max(
+                counts[f"bytes to {witness}"] for witness in self._witnesses
+            ),
+            f"{scene}_witness_signals": max(
+                counts[f"signals to {witness}"] for witness in self._witnesses
+            ),
             f"{scene}_order_bytes": max(
-                counts[f"order bytes from {one}"] for one in self._witnesses
+                counts[f"order bytes from {witness}"] for witness in self._witnesses
             ),
             f"{scene}_descriptions": counts["descriptions"],
             f"{scene}_description_bytes": counts["description bytes"],
@@ -165,7 +173,7 @@ class LargeJob:
         await self._steps(steps)
         used = self._site.usage() - before
         self.figures |= {
-            "witness_cores": max(used.cpu_seconds[one] for one in self._witnesses) / used.t,
+            "witness_cores": max(used.cpu_seconds[witness] for witness in self._witnesses) / used.t,
             "witness_bytes_a_second": used.counts[f"bytes to {self._witnesses[0]}"] / used.t,
             "journal_bytes_a_day": (self._site.journal_bytes() - journal) / used.t * 86_400,
         }
@@ -227,12 +235,12 @@ class LargeJob:
         broken = {node.name for node in self._broken}
         records = read_records((await site.read_ledger())[1]).values()
         false = [
-            f"{one.fault} {one.subject}"
-            for one in records
-            if "confirmed" in one.times and one.subject.node not in broken
+            f"{incident.fault} {incident.subject}"
+            for incident in records
+            if "confirmed" in incident.times and incident.subject.node not in broken
         ]
         if self._have_ranks_failed:  # they are one incident
-            false.remove(next(one for one in false if one.startswith("job.rank_exit")))
+            false.remove(next(text for text in false if text.startswith("job.rank_exit")))
         self.figures |= {
             "witness_peak_bytes": max(map(site.peak_bytes, self._witnesses)),
             "deliverer_peak_bytes": site.peak_bytes("deliverer"),

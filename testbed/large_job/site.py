@@ -178,7 +178,7 @@ class LargeSite:
     async def _is_up(self) -> bool:
         states = await self.statuses()
         return len(states) == len(self.members) and all(
-            one.leader and one.deliverer for one in states
+            state.leader and state.deliverer for state in states
         )
 
     async def statuses(self) -> list[SiteStatus]:
@@ -209,11 +209,13 @@ class LargeSite:
         self._stack.callback(heartbeats.join)
         self._stack.callback(heartbeats.kill)
         await until(self._hears_all, "no heartbeats arrived", 120.0)
-        connections = [one for node in self.nodes for one in node.agent_connections]
+        connections = [connection for node in self.nodes for connection in node.agent_connections]
         for connection in (*connections, *(node.launcher for node in self.nodes)):
             self._stack.callback(connection.close)
         await spread(self.nodes, len(self.nodes) / AGENTS_A_SECOND, LargeJobNode.start_agent)
-        await until(lambda: all(one.is_open for one in connections), "no agents connected")
+        await until(
+            lambda: all(connection.is_open for connection in connections), "no agents connected"
+        )
         await self.acknowledged(0.0)
         timers: list[tuple[float, Callable[[LargeJobNode], None]]] = [
             (seconds, partial(LargeJobNode.collect, report=report))
@@ -225,16 +227,16 @@ class LargeSite:
 
     async def acknowledged(self, seconds: float) -> None:
         """Let the nodes send all that they have, within a time; wait until it is acknowledged."""
-        senders = [one for node in self.nodes for one in node.senders]
+        senders = [sender for node in self.nodes for sender in node.senders]
         await spread(self.nodes, seconds, LargeJobNode.send_all)
         for sender in senders:
             sender.mark()
         await until(
-            lambda: all(one.has_delivered for one in senders), "no signals were taken", 120.0
+            lambda: all(sender.has_delivered for sender in senders), "no signals were taken", 120.0
         )
 
     async def _hears_all(self) -> bool:
-        heard = [one.heartbeats for one in await self.statuses()]
+        heard = [status.heartbeats for status in await self.statuses()]
         return min(heard, default=0) >= len(self.nodes)
 
     async def _repeat(self, seconds: float, work: Callable[[LargeJobNode], None]) -> None:
@@ -308,7 +310,7 @@ class LargeSite:
 
 def _used_bytes(database: sqlite3.Connection) -> int:
     names = ("page_size", "page_count", "freelist_count")
-    size, pages, free = (int(database.execute(f"PRAGMA {one}").fetchone()[0]) for one in names)
+    size, pages, free = (int(database.execute(f"PRAGMA {name}").fetchone()[0]) for name in names)
     return size * (pages - free)
 
 

@@ -40,7 +40,9 @@ def _of_node(kind: str, source: str, data: SignalData, **more: Any) -> Report:
 
 
 def _of_gpus(data: SignalData) -> Report:
-    return lambda node, _, t: (replace(one, data=one.data | data) for one in node.gpu_states(t))
+    return lambda node, _, t: (
+        replace(signal, data=signal.data | data) for signal in node.gpu_states(t)
+    )
 
 
 def _xids(code: int) -> Report:
@@ -49,7 +51,7 @@ def _xids(code: int) -> Report:
 
 def _growing(counter: str, rate: int) -> Report:
     return lambda node, _, t: (
-        replace(one, data={counter: int(rate * t)}) for one in node.port_counters(t)
+        replace(signal, data={counter: int(rate * t)}) for signal in node.port_counters(t)
     )
 
 
@@ -145,10 +147,10 @@ class StormSite:
         chance = Random(0)  # noqa: S311
         self._nodes = [HealthyNode(f"node-{number}", chance) for number in range(nodes)]
         machines = tuple(
-            Node(node=one.name, gpus=GPUS, rack=f"r{number // 8}", nics=leaves(number))
-            for number, one in enumerate(self._nodes)
+            Node(node=machine.name, gpus=GPUS, rack=f"r{number // 8}", nics=leaves(number))
+            for number, machine in enumerate(self._nodes)
         )
-        slots = tuple((one.node, gpu) for one in machines for gpu in range(GPUS))
+        slots = tuple((machine.node, gpu) for machine in machines for gpu in range(GPUS))
         fleet = Fleet(nodes=machines, jobs=(Job(job="llm", slots=slots),))
         self._engine = Engine(fleet, Policy(), "w1", ("w1",))
         self._council = Council(fleet, Policy(mode="act"), ("w1",))
@@ -189,11 +191,11 @@ class StormSite:
             self._now += 1 / TICKS
 
     def _note(self, decisions: list[Decision]) -> None:
-        for one in decisions:
-            if isinstance(one, Vote | WitnessView):
-                self._note(self._council.observe(one, self._now))
-            elif isinstance(one, Action):
-                self.actions.append(one)
-            if isinstance(one, Vote) and one.verdict is Verdict.FAULTY:
-                self.faults.add(one.fault)
-                self.vote_bytes += len(msgspec.json.encode(one))
+        for decision in decisions:
+            if isinstance(decision, Vote | WitnessView):
+                self._note(self._council.observe(decision, self._now))
+            elif isinstance(decision, Action):
+                self.actions.append(decision)
+            if isinstance(decision, Vote) and decision.verdict is Verdict.FAULTY:
+                self.faults.add(decision.fault)
+                self.vote_bytes += len(msgspec.json.encode(decision))

@@ -244,11 +244,11 @@ class Site:
         extra = list(found)
         for fault in self.planted:
             fitting = (
-                one
-                for one in extra
-                if one["subject"]["node"] == fault.node
-                and one["fault"] in fault.faults
-                and 0 <= one["t"] - fault.t <= slack_seconds
+                incident
+                for incident in extra
+                if incident["subject"]["node"] == fault.node
+                and incident["fault"] in fault.faults
+                and 0 <= incident["t"] - fault.t <= slack_seconds
             )
             if (match := next(fitting, None)) is None:
                 missed.append(fault)
@@ -279,7 +279,7 @@ class Site:
             own = node.edits.get((metric, part), [])
             # In order of time, and what hides samples last.
             changes = [*own, *(("reset", t, t, 0) for t in resets)]
-            changes.sort(key=lambda one: (np.isnan(one[3]), one[1]))
+            changes.sort(key=lambda change: (np.isnan(change[3]), change[1]))
             return [*changes, *silent]
 
         pods: list[tuple[dict[str, str], list[Edit]]] = [({"pod": "train-a"}, [])]
@@ -304,9 +304,11 @@ class Site:
                     base = (metric, node.number % LOADS * (metric in GAUGES), gpu % 2)
                     name = {"__name__": f"DCGM_FI_DEV_{metric}"}
                     yield labels | name, base, edits(metric, gpu) + hidden
-                for code in {code for one, code, _, _ in node.xids if one == gpu}:
+                for code in {code for xid_gpu, code, _, _ in node.xids if xid_gpu == gpu}:
                     shown = [
-                        ("set", a, b, code) for one, c, a, b in node.xids if (one, c) == (gpu, code)
+                        ("set", a, b, code)
+                        for xid_gpu, c, a, b in node.xids
+                        if (xid_gpu, c) == (gpu, code)
                     ]
                     name = {"__name__": "DCGM_FI_DEV_XID_ERRORS", "err_code": str(code)}
                     yield labels | name, ("none", 0, 0), shown + silent + hidden
@@ -363,7 +365,7 @@ class Site:
                 return np.where(busy, 4 * (noise > 0.7), 1)  # power cap, idle
             case "ECC_SBE_VOL_TOTAL" | "PCIE_REPLAY_COUNTER":
                 return np.cumsum(noise < 3 * (self.times[1] - self.times[0]) / (24 * HOUR))
-        constants = PORT_SERIES | {name: one[0] for name, one in HOST_SERIES.items()}
+        constants = PORT_SERIES | {name: series[0] for name, series in HOST_SERIES.items()}
         return (constants | {"one": 1, "none": GONE}).get(metric, 0)
 
 

@@ -38,7 +38,7 @@ def crc32c(data: bytes) -> int:
 
 def _joined_crc(first: int, second: int, second_length: int) -> int:
     while len(_SHIFTS) <= second_length:
-        _SHIFTS.append([_TABLE[one & 255] ^ one >> 8 for one in _SHIFTS[-1]])
+        _SHIFTS.append([_TABLE[crc & 255] ^ crc >> 8 for crc in _SHIFTS[-1]])
     for bit, shifted in enumerate(_SHIFTS[second_length]):
         if first >> bit & 1:
             second ^= shifted
