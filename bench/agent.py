@@ -154,7 +154,7 @@ def file_pages(pid: int) -> Iterator[tuple[str, str, int]]:
             addresses, _, offset, device, inode, *_ = line.split()
             if inode == "0":
                 continue
-            first, end = (int(one, 16) // mmap.PAGESIZE for one in addresses.split("-"))
+            first, end = (int(address, 16) // mmap.PAGESIZE for address in addresses.split("-"))
             entries = struct.iter_unpack(
                 "Q", os.pread(pagemap.fileno(), 8 * (end - first), 8 * first)
             )
@@ -483,7 +483,7 @@ def compare(other: Path, seconds: float, step_seconds: float) -> None:
             theirs, ours = pool.map(lambda bench: measure_cost(bench, seconds), benches)
             measured = list(pool.map(measure_latencies, benches, ("3b", "3c")))
         for found, figures in zip(measured, (theirs, ours), strict=True):
-            figures |= {f"{name}_ms": one["p50_ms"] for name, one in found.items()}
+            figures |= {f"{name}_ms": timing["p50_ms"] for name, timing in found.items()}
     print(f"{'':20}{'other':>10}{'this':>10}{'ratio':>8}")
     work = ("cpu_percent", "wake_ups_s", "instructions_s")
     memory = ("pss_mib", "unshared_mib", "anon_mib", "processes")

@@ -135,7 +135,7 @@ class DeliveryBench:
         ]
         began = time.monotonic()
         await self.leader.put(*rows)
-        names = {f"{one.id}.t1" for one in rows}
+        names = {f"{row.id}.t1" for row in rows}
         await until(lambda: names <= self.receiver.effects.keys(), 120)
         spent = sorted(self.receiver.came[name] - began for name in names)
         return {

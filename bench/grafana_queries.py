@@ -76,22 +76,22 @@ def page() -> bytes:
             samples = [{}]
             for label in labels:
                 if label == "node":
-                    samples = [{**one, "node": "NODE"} for one in samples]
+                    samples = [{**sample, "node": "NODE"} for sample in samples]
                 elif label in TOGETHER:
                     samples = [
-                        {**one, label: f"{label}-{one[TOGETHER[label]]}-NODE"[:16]}
-                        for one in samples
+                        {**sample, label: f"{label}-{sample[TOGETHER[label]]}-NODE"[:16]}
+                        for sample in samples
                     ]
                 elif label == "job":
-                    samples = [{**one, "job": "j1"} for one in samples]
+                    samples = [{**sample, "job": "j1"} for sample in samples]
                 else:
                     samples = [
-                        {**one, label: f"{label}{number}"}
-                        for one in samples
+                        {**sample, label: f"{label}{number}"}
+                        for sample in samples
                         for number in range(LABEL_VALUES.get(label, 1))
                     ]
             yield metric_family(
-                name, [(one, float(len(name) % 7 + (kind == "counter"))) for one in samples]
+                name, [(sample, float(len(name) % 7 + (kind == "counter"))) for sample in samples]
             )
         for name in ("outrider_collector_success", "outrider_collector_age_seconds"):
             yield metric_family(

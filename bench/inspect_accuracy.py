@@ -25,15 +25,17 @@ def judge(log: Path) -> tuple[str, str]:
     label = json.loads(log.with_suffix(".json").read_text())
     output = CliRunner().invoke(inspect, ["--json", "--all", str(log)], standalone_mode=False)
     found = [json.loads(line) for line in output.stdout.splitlines()]
-    answer = "; ".join(f"{one['fault']} {one['response']} {one['culprit']}" for one in found)
+    answer = "; ".join(
+        f"{finding['fault']} {finding['response']} {finding['culprit']}" for finding in found
+    )
     answer += f" (wanted: {', '.join(label['faults'])})"
-    loud = [one for one in found if one["response"] not in QUIET]
-    if label["user_error"] and any(one["culprit"] in MACHINE_PARTS for one in loud):
+    loud = [finding for finding in found if finding["response"] not in QUIET]
+    if label["user_error"] and any(finding["culprit"] in MACHINE_PARTS for finding in loud):
         return "user's error blamed on a machine", answer
     if (
         label["faults"] == ["none"]
         and not loud
-        and any(one["response"] == "watch" for one in found)
+        and any(finding["response"] == "watch" for finding in found)
     ):
         return "harmless log with a finding at watch", answer
     if "none" in label["faults"] and not loud:

@@ -45,7 +45,9 @@ async def measure(options: argparse.Namespace, folder: Path) -> dict[str, float]
                 await scene()
             for incident in await job.finish():
                 print(f"other incident: {incident}", file=sys.stderr)
-        for warning in sorted({text for one in await site.statuses() for text in one.warnings}):
+        for warning in sorted(
+            {text for status in await site.statuses() for text in status.warnings}
+        ):
             print(f"warning: {warning}", file=sys.stderr)
     return job.figures | {"load": os.getloadavg()[0], "total_seconds": time.monotonic() - began}
 

@@ -97,7 +97,8 @@ def measure(command: list[str], environment: dict[str, str]) -> Figures:
         if not (folder / "step").exists():
             raise SystemExit(f"{' '.join(command)} did not recover:\n{done.stderr[-2000:]}")
         killed, steps, cost = (
-            [*map(float, (folder / one).read_text().split())] for one in ("killed", "step", "cost")
+            [*map(float, (folder / file_name).read_text().split())]
+            for file_name in ("killed", "step", "cost")
         )
         return Figures(min(steps) - killed[0], *cost)
 
@@ -121,17 +122,17 @@ def main() -> None:
             for name in names:
                 prefix = ["srun", "--ntasks=1"] if options.slurm else []
                 found[name].append(measure([*prefix, *LAUNCHERS[name]], environment))
-                print(name, *(f"{one:.2f}" for one in found[name][-1]), file=sys.stderr)
+                print(name, *(f"{seconds:.2f}" for seconds in found[name][-1]), file=sys.stderr)
     medians = {name: Figures(*map(median, zip(*runs, strict=True))) for name, runs in found.items()}
-    others = [one.restart_seconds for name, one in medians.items() if "outrider" not in name]
+    others = [median.restart_seconds for name, median in medians.items() if "outrider" not in name]
     print(
         f"{'median':22}{'restart s':>10}{'/ best other':>14}{'step ms':>9}{'% core':>8}{'MiB':>6}"
     )
-    for name, one in medians.items():
-        ratio = one.restart_seconds / min(others, default=float("nan"))
+    for name, result in medians.items():
+        ratio = result.restart_seconds / min(others, default=float("nan"))
         print(
-            f"{name:22}{one.restart_seconds:10.2f}{ratio:14.2f}{one.step_ms:9.2f}"
-            f"{one.core_percent:8.2f}{one.memory_mib:6.0f}"
+            f"{name:22}{result.restart_seconds:10.2f}{ratio:14.2f}{result.step_ms:9.2f}"
+            f"{result.core_percent:8.2f}{result.memory_mib:6.0f}"
         )
 
 

@@ -86,7 +86,7 @@ class Site:
 
     def times(self, kind: str) -> list[float]:
         """Return when the webhooks of a type were first received."""
-        return [t for t, one in self.received.values() if one == kind]
+        return [t for t, received_kind in self.received.values() if received_kind == kind]
 
     async def describe_job(self) -> None:
         """Report the healthy job, as soon as all witnesses answer."""
@@ -138,7 +138,9 @@ async def measure(count: int, etcd: str | None) -> None:
                 for turn in range(turns):
                     now = time.monotonic()
                     nodes = site.nodes[turn:count:turns]
-                    xids = [Signal(t=now, kind="xid", node=one, gpu=0, value=XID) for one in nodes]
+                    xids = [
+                        Signal(t=now, kind="xid", node=node, gpu=0, value=XID) for node in nodes
+                    ]
                     group.create_task(site.send(xids))
                     if turn == turns * 7 // 10:
                         ends.set()

@@ -43,7 +43,7 @@ def server_figures(pid: int) -> tuple[float, float]:
 async def watch(site: Site, url: str, pid: int) -> None:
     """Print what a witness's first reading of all nodes costs, and each later one."""
     clock = ManualClock(site.end - HOUR)
-    fleet = Fleet(nodes=tuple(Node(node=one.name) for one in site.machines))
+    fleet = Fleet(nodes=tuple(Node(node=machine.name) for machine in site.machines))
     reader = PrometheusWatch(PrometheusSection(url=url), fleet, 0.85, clock, (), lambda _: None)
     for name, readings in (("first reading", 1), ("later reading", 5)):
         own, server = time.process_time(), server_figures(pid)[0]
@@ -70,7 +70,7 @@ def main() -> int:
     with tempfile.TemporaryDirectory() as folder:
         began = time.monotonic()
         series, samples = site.write(Path(folder, "data"))
-        size = sum(one.stat().st_size for one in Path(folder).rglob("*"))
+        size = sum(path.stat().st_size for path in Path(folder).rglob("*"))
         print(f"{options.nodes} nodes: {series:,} series, {samples:,} samples")
         print(f"{size / 2**20:.0f} MiB written in {time.monotonic() - began:.0f} s", flush=True)
         with prometheus(Path(folder)) as (url, pid):
@@ -88,9 +88,9 @@ def main() -> int:
     missed, extra = site.compare(found)
     delays = [
         min(
-            one["t"] - fault.t
-            for one in found
-            if one["subject"]["node"] == fault.node and one["t"] >= fault.t
+            incident["t"] - fault.t
+            for incident in found
+            if incident["subject"]["node"] == fault.node and incident["t"] >= fault.t
         )
         for fault in site.planted
         if fault not in missed
@@ -102,10 +102,10 @@ def main() -> int:
     print(f"{len(site.planted)} faults: {len(missed)} missed, {len(extra)} invented or twice")
     print(f"dated at most {max(delays, default=0):.0f} s late")
     print(f"{len(summary['unread'])} pieces not read")
-    for kind, count in Counter(one.kind for one in missed).items():
+    for kind, count in Counter(fault.kind for fault in missed).items():
         print(f"missed: {count} of {kind}")
-    for one in extra:
-        print("extra:", one["subject"], one["fault"], one["explanation"])
+    for unexpected in extra:
+        print("extra:", unexpected["subject"], unexpected["fault"], unexpected["explanation"])
     return int(bool(missed or extra or summary["unread"]))
 
 

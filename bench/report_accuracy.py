@@ -44,10 +44,12 @@ def history_seconds(folder: Path) -> tuple[float, float]:
     """Return the same from a witness's history."""
     files = HistoryFiles(folder)
     time = JobTime()
-    time.accounts = {one.job: one for one in files.read_accounts()}
+    time.accounts = {account.job: account for account in files.read_accounts()}
     # In the order of writing, not of their dates: a campaign sets the witnesses' clock.
-    spells = list({one.begin: one for one in (*files.spells(0), *time.open_spells())}.values())
-    trained = [at for at, one in enumerate(spells) if one.use == "train"]
+    spells = list(
+        {spell.begin: spell for spell in (*files.spells(0), *time.open_spells())}.values()
+    )
+    trained = [at for at, spell in enumerate(spells) if spell.use == "train"]
     seconds: Counter[str] = Counter()
     for spell in spells[trained[0] : trained[-1] + 1]:
         seconds[spell.use] += spell.gpus * (spell.end - spell.begin)

@@ -47,9 +47,9 @@ class Dcp:
         self.optimizer.step()
 
     def tensors(self):
-        moments = (one for state in self.optimizer.state.values() for one in state.values())
+        moments = (tensor for state in self.optimizer.state.values() for tensor in state.values())
         trained = self.optimizer.param_groups[0]["params"]
-        return [one.data for one in (*self.model.parameters(), *trained, *moments)]
+        return [tensor.data for tensor in (*self.model.parameters(), *trained, *moments)]
 
     def save(self, folder, step):
         writer = dcp.FileSystemWriter(folder / str(step), thread_count=2)
@@ -128,7 +128,7 @@ def outcome(tool, states, folder, kind, chance):
         if kind == "bit flipped":
             data[chance.randrange(len(data))] ^= 1 << chance.randrange(8)
         path.write_bytes(data[: chance.randrange(len(data))] if kind == "file cut" else data)
-    set_state(tool, [torch.zeros_like(one) for one in states[0]])
+    set_state(tool, [torch.zeros_like(tensor) for tensor in states[0]])
     try:
         tool.load(folder)
     except (Exception, dcp.CheckpointException):
@@ -153,7 +153,7 @@ def main() -> int:
     os.environ |= {"RANK": "0", "LOCAL_RANK": "0", "WORLD_SIZE": "1"}
     dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
     found = Counter()
-    print(f"{'':32}" + "".join(f"{one:>16}" for one in OUTCOMES))
+    print(f"{'':32}" + "".join(f"{outcome:>16}" for outcome in OUTCOMES))
     for make in (Outrider, Dcp, DeepSpeed):
         with tempfile.TemporaryDirectory(dir="/dev/shm") as name:
             base = Path(name) / "base"
@@ -177,7 +177,7 @@ def main() -> int:
                 tool.optimizer.state.clear()
                 tool.optimizer.state.update(moments)
         for kind in KINDS:
-            counts = "".join(f"{found[make, kind, one]:16}" for one in OUTCOMES)
+            counts = "".join(f"{found[make, kind, outcome]:16}" for outcome in OUTCOMES)
             print(f"{make.__name__:12}{kind:20}{counts}", flush=True)
     return int(sum(found[Outrider, kind, "older one"] for kind in KINDS) < sets)
 

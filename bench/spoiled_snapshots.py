@@ -136,11 +136,11 @@ class Damage:
         (length,) = struct.unpack_from("<Q", data)
         header = json.loads(data[8 : 8 + length])
         floats = [
-            one["data_offsets"]
-            for name, one in header.items()
+            entry["data_offsets"]
+            for name, entry in header.items()
             if name.startswith(("model/", "optimizer/"))
-            and one["dtype"] == "F32"
-            and one["data_offsets"][0] < one["data_offsets"][1]
+            and entry["dtype"] == "F32"
+            and entry["data_offsets"][0] < entry["data_offsets"][1]
         ]
         low, high = self.chance.choice(sorted(floats))
         at = 8 + length + self.chance.randrange(low, high, 4)
@@ -272,12 +272,12 @@ class Rank:
         found = hashlib.sha256()
         moments = self.optimizer.state_dict()["state"].values()
         buffers = dict(self.module.named_buffers()) if self.rank == 0 else {}
-        for one in (
+        for live in (
             *self.module.parameters(),
             *buffers.values(),
             *(value for state in moments for _, value in sorted(state.items())),
         ):
-            tensor = getattr(one, "_local_tensor", one)
+            tensor = getattr(live, "_local_tensor", live)
             found.update(tensor.detach().contiguous().numpy().tobytes())
         return found.hexdigest()
 
@@ -301,16 +301,16 @@ def main_rank(layout: str, rank: int, folder: Path, seed: int, sets: int, result
     dist.init_process_group(
         "gloo", store=dist.FileStore(str(folder / "store"), WORLD), rank=rank, world_size=WORLD
     )
-    one = Rank(layout, rank)
+    trainer = Rank(layout, rank)
     base = folder / "base"
     states: dict[int, str] = {}
     for fence, last, job in ((1, STEPS[1], "j"), (2, STEPS[2], "j"), (1, STEPS[2], "other")):
         if rank == 0:
             raise_fence(base, job, fence)
         dist.barrier()
-        run = one.attach(base, fence, job)
+        run = trainer.attach(base, fence, job)
         run.restore()
-        found = one.train(run, last)
+        found = trainer.train(run, last)
         if job == "j":
             states |= found
         run.close()
@@ -339,10 +339,10 @@ def main_rank(layout: str, rank: int, folder: Path, seed: int, sets: int, result
         expected, root = plan[0]
         lines.clear()
         log._logged.clear()
-        run = one.attach(root, 3)
+        run = trainer.attach(root, 3)
         try:
             step = run.restore()
-            wrong = "" if step is not None and one.state() == states[step] else "a wrong state"
+            wrong = "" if step is not None and trainer.state() == states[step] else "a wrong state"
         except Exception as error:
             step, wrong = None, f"{type(error).__name__}: {error}"
         if not wrong and step != expected:
@@ -359,7 +359,7 @@ def main_rank(layout: str, rank: int, folder: Path, seed: int, sets: int, result
             shutil.rmtree(root)
     # If a snapshot does not fit one rank, all refuse it, and none waits for the others.
     torch.set_num_threads(1 + rank)
-    run = one.attach(base, 3)
+    run = trainer.attach(base, 3)
     answers = [None] * WORLD
     try:
         run.restore()
@@ -396,7 +396,7 @@ def main() -> int:
             for process in ranks:
                 process.start()
             for _ in range(sets):
-                while results.empty() and all(one.exitcode in (None, 0) for one in ranks):
+                while results.empty() and all(process.exitcode in (None, 0) for process in ranks):
                     time.sleep(0.01)
                 if results.empty():
                     break

@@ -108,8 +108,8 @@ def main() -> int:
             ended = [os.waitpid(pid, 0)[1] for pid in pids]
             assert ended == [signal.SIGKILL] * WORLD, "a writer failed by itself"
             found = usable_sets(root, "j")
-            wrong = [one.reason for one in found.damaged]
-            wrong += filter(None, (why_unsound(one, values=False) for one in found.sets))
+            wrong = [damaged.reason for damaged in found.damaged]
+            wrong += filter(None, (why_unsound(snapshot, values=False) for snapshot in found.sets))
             step = found.sets[0].step if found.sets else -1
             if wrong or step < newest:
                 torn += 1
