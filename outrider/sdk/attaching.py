@@ -171,34 +171,34 @@ def _make_run(
     objects: dict[str, Any],
     options: RunOptions,
     peers: Mapping[str, tuple[int, str | None]] | None,
-    place: RankIdentity | None,
+    identity: RankIdentity | None,
 ) -> Run:
     """Make the run; if the arguments are invalid, one that only watches."""
     try:
-        place = next_identity() if resume_trace.check_folder() or not place else place
+        identity = next_identity() if resume_trace.check_folder() or not identity else identity
         options = replace(options, keep=max(1, options.keep), shards=max(1, options.shards))
         if not 0 <= options.lr_scale < math.inf:
             raise ValueError(f"lr_scale is {options.lr_scale}, and must be 0 or more")
         state = TrainingState(**objects)
         attached = any(value is not None for value in objects.values())
         not_saved = state.why_not_saved() if attached else _NOTHING
-        return _run_class(place)(
-            state, place, options, not_saved=not_saved, peers=dict(peers or {})
+        return _run_class(identity)(
+            state, identity, options, not_saved=not_saved, peers=dict(peers or {})
         )
     except Exception as error:  # a script may attach anything
         reason = " ".join(repr(error).split())[:300]
-        place = place or RankIdentity()
-        return _run_class(place)(
+        identity = identity or RankIdentity()
+        return _run_class(identity)(
             TrainingState(**dict.fromkeys(objects)),
-            place,
+            identity,
             RunOptions(),  # the given options may be the cause of the error
             not_saved=f"what was attached cannot be read: {reason}",
         )
 
 
-def _run_class(place: RankIdentity) -> Callable[..., Run]:
+def _run_class(identity: RankIdentity) -> Callable[..., Run]:
     """Return what makes the run: under `outrider check-resume`, the first one records its steps."""
-    if (folder := resume_trace.check_folder()) is None or place.run > 1:
+    if (folder := resume_trace.check_folder()) is None or identity.run > 1:
         return Run
     from outrider.sdk.checked_run import CheckedRun
 

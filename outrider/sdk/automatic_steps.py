@@ -143,9 +143,9 @@ class AutomaticSteps:
             self._begun = True
             run.step().__enter__()
 
-    def _logged(self, logger: Any, figures: object = None, *_: Any) -> None:
+    def _logged(self, logger: Any, metrics: object = None, *_: Any) -> None:
         """Report a logged loss with the step in flight. The framework has read it already."""
         is_read = getattr(getattr(logger, "trainer", None), "loggers", True)
-        if self._run is not None and is_read and isinstance(figures, Mapping):
-            loss = next((figures[name] for name in _LOSS_NAMES if name in figures), None)
+        if self._run is not None and is_read and isinstance(metrics, Mapping):
+            loss = next((metrics[name] for name in _LOSS_NAMES if name in metrics), None)
             self._run.report(loss=None if loss is None else float(loss))

@@ -115,13 +115,13 @@ class RunStart:
 
     def _report_foreign_checkpoint(self, step: int) -> None:
         """Warn if a job that has never trained begins with steps: a folder may have been reused."""
-        place = self._identity
-        if self._resumer is None or place.slot or place.attempt > 1:
+        identity = self._identity
+        if self._resumer is None or identity.slot or identity.attempt > 1:
             return
         if not self._resumer.has_trained_before():
             warn_once(
-                f"own checkpoint {place.run}",
-                f"no step of job {place.job!r} is on record, but it continues after {step} steps "
-                "from a checkpoint that the script or its framework has loaded. For a new run, "
-                "give it a new folder for checkpoints too",
+                f"own checkpoint {identity.run}",
+                f"no step of job {identity.job!r} is on record, but it continues after {step} "
+                "steps from a checkpoint that the script or its framework has loaded. For a new "
+                "run, give it a new folder for checkpoints too",
             )

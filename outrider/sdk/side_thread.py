@@ -243,8 +243,8 @@ class AgentConnection:
         connection.connect(self._path)
         check_listener(connection)
         hello = self._hello()
-        patience = _RESTART_PATIENCE if hello.get("attempt", 1) > 1 else 1
-        self._reserve_seconds = patience * hello["copy_bytes"] / _RESERVED_BYTES_PER_SECOND
+        timeout_factor = _RESTART_PATIENCE if hello.get("attempt", 1) > 1 else 1
+        self._reserve_seconds = timeout_factor * hello["copy_bytes"] / _RESERVED_BYTES_PER_SECOND
         self._answer_by = now + _ANSWER_SECONDS + 2 * self._reserve_seconds
         known = {name: value for name, value in hello.items() if value is not None}
         self._unsent = json.dumps(known).encode() + b"\n"
@@ -280,11 +280,16 @@ class AgentConnection:
         paths = (str(answer.get(name, "")) for name in _FILES[len(self._passed) :])
         files: list[SharedFile] = [*self._passed, *paths]
         progress, copy, previous = files
-        node, rack, place = (str(answer.get(key, "")) for key in ("node", "rack", "copies_at"))
+        node, rack, copies_address = (
+            str(answer.get(key, "")) for key in ("node", "rack", "copies_at")
+        )
         inodes = (_inode(progress), _inode(copy))
-        replays = (bool(answer.get("figures")), ReplayOrder.from_answer(answer.get("replay")))
-        copies = (rack, place, int(answer.get("partners", 1)))
-        self._on_files(AgentFiles(progress, copy, node, inodes, previous, *copies, *replays))
+        rerun_settings = (
+            bool(answer.get("figures")),
+            ReplayOrder.from_answer(answer.get("replay")),
+        )
+        copies = (rack, copies_address, int(answer.get("partners", 1)))
+        self._on_files(AgentFiles(progress, copy, node, inodes, previous, *copies, *rerun_settings))
         _close_files(progress, copy)
         self._passed = []
         self._tried.set()
@@ -466,8 +471,8 @@ class SideThread(threading.Thread):
         total_seconds = overhead.python_seconds(self._copier.steps.device.first)
         self._context.budget.side_thread_seconds = total_seconds
         routine = self._pace.pause_seconds(total_seconds)
-        is_calm = self._situation == "running" and self._alert_until <= now < self._stop_at
-        return routine if is_calm and self._progress.finished >= 0 else self._limits.poll_seconds
+        is_quiet = self._situation == "running" and self._alert_until <= now < self._stop_at
+        return routine if is_quiet and self._progress.finished >= 0 else self._limits.poll_seconds
 
     def _finished(self, now: float) -> bool:
         """Return whether `stop` was called and nothing is left to do or to send."""

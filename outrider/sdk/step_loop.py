@@ -90,7 +90,10 @@ class StepLoop:
         hook = self._before_optimizer
         if self._copier.not_saved:
             hook = self._note_update
-            if not all(has_hooks(each.outer) and each.outer is each.inner for each in attached):
+            if not all(
+                has_hooks(optimizer.outer) and optimizer.outer is optimizer.inner
+                for optimizer in attached
+            ):
                 observed = []
         self._hooks += [optimizer.before_change(hook) for optimizer in observed]
         if (scale := self._options.lr_scale) != 1:
@@ -141,18 +144,18 @@ class StepLoop:
                     self._redundancy.step_copier.before_optimizer()
                 self._mark_moving()
             self._observe(step)
-            figures, nans = progress.pop_figures(self._learning_rate)
+            metrics, nans = progress.pop_figures(self._learning_rate)
             ended = None
             if not self._copier.not_saved:
-                loss = _reported(figures, nans, _LOSS)
+                loss = _reported(metrics, nans, _LOSS)
                 ended = self._record_boundary(step, loss)
                 if self._parts.side.wants_figures and self._resumer is not None:
-                    self._note_figures(step, loss, _reported(figures, nans, _NORM))
+                    self._note_figures(step, loss, _reported(metrics, nans, _NORM))
             if self._runs_behind:
-                progress.end_step(figures, nans, ended or self._device.mark())
+                progress.end_step(metrics, nans, ended or self._device.mark())
                 progress.update()
             else:
-                progress.end_step(figures, nans)
+                progress.end_step(metrics, nans)
             if self._random.reseeds:
                 self._random.seed_all(step + 1)
             if not self._copier.not_saved and progress.boundary.step == step:
@@ -352,8 +355,8 @@ class StepLoop:
 
     def _moving(self) -> None:
         """Mark that the state changes from now on, after the copy of the last step is made."""
-        page = self._progress.page
-        if page.motion & 1:
+        progress_page = self._progress.page
+        if progress_page.motion & 1:
             return
         if self._redundancy.step_copier is not None:
             self._redundancy.step_copier.before_optimizer()
@@ -406,9 +409,9 @@ class StepLoop:
             warn_once("before nan", f"the step before NaN was not saved: {error!r}")
 
 
-def _reported(figures: tuple[float, ...], nans: int, index: int) -> float | None:
+def _reported(metrics: tuple[float, ...], nans: int, index: int) -> float | None:
     """Return one of a step's figures; None: it was not reported."""
-    return figures[index] if nans >> index & 1 or not math.isnan(figures[index]) else None
+    return metrics[index] if nans >> index & 1 or not math.isnan(metrics[index]) else None
 
 
 def _is_finite(tensor: Any) -> bool:

@@ -261,10 +261,10 @@ class StreamDevice:
     def mark(self, *, timed: bool = True) -> Mark:
         if self.is_capturing():  # the event would belong to the graph
             return self._last_mark
-        mark = Mark((stream, stream.record(timed=timed)) for stream in self._streams.values())
+        event = Mark((stream, stream.record(timed=timed)) for stream in self._streams.values())
         if timed:
-            self._last_mark = mark
-        return mark
+            self._last_mark = event
+        return event
 
     def is_capturing(self) -> bool:
         return bool(getattr(self._module, "is_current_stream_capturing", bool)())

@@ -41,8 +41,10 @@ def report_start(
     is_known = finished or seen == last >= 0
     if (lost := last + 1 - next_step) > 0:
         count = f"{'' if is_known else 'at least '}{lost} step{'s are' if lost > 1 else ' is'}"
-        goes = f"rolls back to before step {next_step}" if next_step else "begins again at step 0"
-        info(f"the job had finished step {last} and {goes}: {count} lost: {why}", always=True)
+        outcome = (
+            f"rolls back to before step {next_step}" if next_step else "begins again at step 0"
+        )
+        info(f"the job had finished step {last} and {outcome}: {count} lost: {why}", always=True)
     elif finished:
         info(
             f"this run had finished with step {last}, and only further steps are trained; for a "

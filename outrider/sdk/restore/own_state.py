@@ -58,6 +58,6 @@ def find_own_state(
         )
     # Ranks that set their schedulers differently would drift apart.
     common = [name for name in ("next", "pass") if on_all_ranks(name in moments, world)]
-    knows_random = on_all_ranks("next" in own or generators.reseeds or is_gone, world)
+    has_rng_state = on_all_ranks("next" in own or generators.reseeds or is_gone, world)
     moments = {name: moments[name] for name in common}
-    return Resume(saved.step, position, end, moments, knows_random), own
+    return Resume(saved.step, position, end, moments, has_rng_state), own

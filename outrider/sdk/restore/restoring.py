@@ -126,10 +126,12 @@ class StateFinder(contextlib.ExitStack):
             self._last = read_holders(self._folder, LAST_HOLDERS, slot=identity.slot)
             self._copies = _copies_in((previous, identity.copies), identity)
         home = self._last.homes.get(identity.slot, "") if self._last.send_every else ""
-        keepers = (self._last.keepers, self._last.second_keepers)
-        places = [keeper_of.get(identity.slot, "") for keeper_of in keepers]
+        holders = (self._last.keepers, self._last.second_keepers)
+        addresses = [keeper_of.get(identity.slot, "") for keeper_of in holders]
         #: Nodes that may have copies of this slot. A rank that has moved may have lost its own.
-        self._places = list(filter(None, [home, *places] if self._copies else [*places, home]))
+        self._places = list(
+            filter(None, [home, *addresses] if self._copies else [*addresses, home])
+        )
 
     def find(self, limit: int = sys.maxsize) -> SavedState | None:
         """Return the newest sound state up to step `limit`; None: nothing was ever saved.
@@ -174,15 +176,15 @@ class StateFinder(contextlib.ExitStack):
         later = [snapshot for snapshot in sets if snapshot.step >= steps.stop]
         if not on_all_ranks(all(snapshot.fence < fence for snapshot in later), world):
             return False
-        sound = self._agree(
+        valid = self._agree(
             lambda last: self._first_sound(
                 (snapshot for snapshot in sets if snapshot.step <= last), "disk"
             ),
             steps.stop - 1,
         )
-        if sound is None:  # a job without any snapshot begins again
+        if valid is None:  # a job without any snapshot begins again
             return on_all_ranks(not sets and not self._identity.archive, world) and -1 in steps
-        return sound.step in steps
+        return valid.step in steps
 
     def later_steps(self, limit: int) -> list[int]:
         """Return the steps after `limit` that this rank knows of in any place, oldest first."""
@@ -212,23 +214,25 @@ class StateFinder(contextlib.ExitStack):
 
     def _agree(self, newest: Callable[[int], SavedState | None], limit: int) -> SavedState | None:
         """Lower the limit until `newest` finds the same step on all ranks."""
-        look = newest if self._facts is not None else lambda _: None
-        return agree_on_step(look, limit, lambda step: extremes(step, self._identity.world))
+        find_newest = newest if self._facts is not None else lambda _: None
+        return agree_on_step(find_newest, limit, lambda step: extremes(step, self._identity.world))
 
     def _copies_of(self, steps: range) -> Iterator[SavedState]:
         """Yield this slot's copies of these steps: those at hand, then those that nodes keep."""
         yield from [copy for copy in self._copies if copy.step in steps]
-        for place in list(self._places):
-            yield from self._fetch(place, steps)
+        for address in list(self._places):
+            yield from self._fetch(address, steps)
 
-    def _fetch(self, place: str, steps: range) -> Iterator[SavedState]:
+    def _fetch(self, address: str, steps: range) -> Iterator[SavedState]:
         identity = self._identity
         while steps:
             try:
-                data = fetch_copy(place, self._last.copies_key, identity.job, identity.slot, steps)
+                data = fetch_copy(
+                    address, self._last.copies_key, identity.job, identity.slot, steps
+                )
             except (OSError, ValueError) as error:
-                warn_once(f"partner {place}", f"no copy from the node at {place}: {error}")
-                self._places.remove(place)
+                warn_once(f"partner {address}", f"no copy from the node at {address}: {error}")
+                self._places.remove(address)
                 return
             if data is None:
                 return

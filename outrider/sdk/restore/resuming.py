@@ -111,7 +111,7 @@ class Resumer:
         if identity.run > 1 and identity.slot == 0:  # a scheduler knows the first run's folder only
             with contextlib.suppress(OSError):
                 raise_fence(identity.root, identity.job, identity.fence)
-        replays = Replays(identity, job_folder(identity.root, identity.job), order)
+        reruns = Replays(identity, job_folder(identity.root, identity.job), order)
         self._rollback = agreed_rollback(identity)
         if self._rollback is not None:
             last = min(self._rollback.step, steps.stop - 1)
@@ -127,7 +127,7 @@ class Resumer:
         reshards = self._state.is_data_parallel(identity.world)
         with StateFinder(identity, facts, notify, previous, reshards=reshards) as finder:
             try:
-                saved = self._find(finder, replays, steps)
+                saved = self._find(finder, reruns, steps)
             except StaleFenceError as stale:
                 if identity.fence:
                     raise
@@ -183,27 +183,27 @@ class Resumer:
             )
         return saved
 
-    def _find(self, finder: StateFinder, replays: Replays, steps: range) -> SavedState | None:
+    def _find(self, finder: StateFinder, reruns: Replays, steps: range) -> SavedState | None:
         """Return the newest sound state, or the one that a replay goes back to. Collective."""
-        order = replays.order
+        order = reruns.order
         # A caller that names its last step has prepared its data for that one.
         if order is not None and (steps.stop > sys.maxsize or steps.stop <= order.first):
             earliest = max(order.earliest, steps.start if steps.start else -1)
-            sound = range(earliest, min(order.first, steps.stop))
-            if finder.can_go_back(sound, order.fence):
-                saved = finder.find(sound.stop - 1)
+            valid_steps = range(earliest, min(order.first, steps.stop))
+            if finder.can_go_back(valid_steps, order.fence):
+                saved = finder.find(valid_steps.stop - 1)
                 step = -1 if saved is None else saved.step
-                replays.begin(step)
+                reruns.begin(step)
                 self._context.notify("gone_back", step)
                 self._wrong_step = order.first
                 self.replayed = None if order.skips else range(order.first, order.last + 1)
-                self.skipped = replays.skipped
+                self.skipped = reruns.skipped
                 return saved
         if order is not None:
-            replays.decline()
+            reruns.decline()
         saved = finder.find(steps.stop - 1)
         if saved is not None or self._identity.attempt > 1:  # else this is a new run
-            self.skipped = replays.skipped
+            self.skipped = reruns.skipped
         return saved
 
     def _check_rollback(self, finder: StateFinder, steps: range, *, is_lost: bool) -> None:

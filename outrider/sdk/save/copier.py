@@ -407,9 +407,9 @@ class Copier:
         half = label.half
         versions = self._state.buffer_versions()
         buffers = {
-            (place.name, len(layout.head) + place.offset, versions[place.name])
-            for place in layout.placements
-            if place.name in versions
+            (placement.name, len(layout.head) + placement.offset, versions[placement.name])
+            for placement in layout.placements
+            if placement.name in versions
         }
         unchanged = {name for name, _, _ in buffers.intersection(self._buffers.pop(half, ()))}
         self._launch(layout, area, half, without=unchanged)
@@ -439,10 +439,10 @@ class Copier:
         targets = self._targets[half].prepare(layout)
         self._device.launch(
             (target, source)
-            for place, target, source in zip(
+            for placement, target, source in zip(
                 layout.placements, targets, layout.sources, strict=True
             )
-            if place.size and place.name not in without
+            if placement.size and placement.name not in without
         )
 
     def _is_untouched(

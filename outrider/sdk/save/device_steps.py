@@ -90,7 +90,7 @@ class DeviceSteps:
         Call it between two steps. A host that stayed ahead would prolong the doubt by as many
         steps, and ranks that saw no stall would replace the last copy that all have.
         """
-        if (doubt := self._doubt) is None or self._ended_before >= doubt.in_flight:
+        if (unverified := self._doubt) is None or self._ended_before >= unverified.in_flight:
             return
         pause = _CATCH_UP_STEPS * min(durations_ns(), default=0) / 1e9 / _CATCH_UP_POLLS
         for _ in range(_CATCH_UP_POLLS):
@@ -154,8 +154,12 @@ class DeviceSteps:
         if not self._steps:
             return None
         self.check_groups()
-        doubt = self._doubt
-        return self._before_errors if doubt is None else min(self._before_errors, doubt.sound)
+        unverified = self._doubt
+        return (
+            self._before_errors
+            if unverified is None
+            else min(self._before_errors, unverified.sound)
+        )
 
     def check_groups(self) -> None:
         """Accept the steps that have ended, unless a process group has an error. Call it often."""
@@ -164,9 +168,13 @@ class DeviceSteps:
             self._before_errors = max(self._before_errors, newest)
         if self._doubt is not None and (later := self._find(self._before_errors)) is not None:
             with self._doubt_lock:
-                if (doubt := self._doubt) is not None:
-                    sound = max(doubt.sound, later.vouches_for)
-                    self._doubt = doubt._replace(sound=sound) if sound < doubt.in_flight else None
+                if (unverified := self._doubt) is not None:
+                    verified = max(unverified.sound, later.vouches_for)
+                    self._doubt = (
+                        unverified._replace(sound=verified)
+                        if verified < unverified.in_flight
+                        else None
+                    )
 
     def note_stall(self, in_flight: int | None) -> None:
         """Doubt what ends from now on, if the device may be waiting for another rank.
@@ -176,12 +184,12 @@ class DeviceSteps:
         """
         if not (steps := self._steps.copy()):
             return
-        sound = self._newest_ended()
+        verified = self._newest_ended()
         last = steps[-1].number if in_flight is None else in_flight
-        if last > sound:
+        if last > verified:
             with self._doubt_lock:
-                doubt = self._doubt
-                self._doubt = _Doubt(sound if doubt is None else doubt.sound, last)
+                unverified = self._doubt
+                self._doubt = _Doubt(verified if unverified is None else unverified.sound, last)
 
     def trusts(self, number: int) -> bool:
         """Return whether a step that the device has finished is known to be computed rightly."""

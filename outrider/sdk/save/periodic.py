@@ -106,17 +106,17 @@ class PeriodicSnapshots:
             before: what the ranks follow now.
             notice_seconds: how long they may take to learn of a change.
         """
-        pace = self._step_seconds()
-        if not self._seconds or not pace:
+        step_seconds = self._step_seconds()
+        if not self._seconds or not step_seconds:
             return before
         finished = self._context.progress.finished
         seconds = self._interval()
-        every = max(1, round(seconds / pace))
-        notice = 1 + math.ceil(notice_seconds / pace)
+        every = max(1, round(seconds / step_seconds))
+        notice = 1 + math.ceil(notice_seconds / step_seconds)
         imminent = before.after(finished) <= finished + notice < finished + before.every
         if imminent or abs(every - before.every) <= _CHANGE * every:
             return before
-        left = round((self._saved_at + seconds - time.monotonic()) / pace)
+        left = round((self._saved_at + seconds - time.monotonic()) / step_seconds)
         info(f"a snapshot every {every} steps, about {seconds:.0f} s")
         return Schedule(finished + max(notice, left), every)
 

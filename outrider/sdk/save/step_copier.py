@@ -113,8 +113,8 @@ class StepCopier(threading.Thread):
             with contextlib.suppress(SnapshotError):  # the script finds a broken device itself
                 if self._may_go_ahead():
                     return
-                patience = self._copier.patience_seconds()
-                if not self._device.mark().wait(patience, lambda: not copying.locked()):
+                timeout_seconds = self._copier.patience_seconds()
+                if not self._device.mark().wait(timeout_seconds, lambda: not copying.locked()):
                     return
             now = time.monotonic()
         if copying.locked():

@@ -133,12 +133,12 @@ def write(
     # The other ranks may need as long for their shards.
     deadline = time.monotonic() + request.deadline - began
     half_time = max(0.0, request.deadline - began) / 2
-    patience_over = began + min(request.patience_seconds, half_time)
+    wait_until = began + min(request.patience_seconds, half_time)
     watch = CommitWatch(spec, request.label.step, request.cause)
     try:
         while True:
             now = time.monotonic()
-            state = watch.poll(now, patience_over=now >= patience_over)
+            state = watch.poll(now, patience_over=now >= wait_until)
             if state.manifest is not None:
                 _prune(request)
                 return state.manifest

@@ -100,7 +100,7 @@ def compare(saved: Sequence[str], salt: str, arguments: Sequence[Argument]) -> C
     """Return how these arguments differ from those whose `digests` were saved."""
     here = digests(arguments, salt)
     settings_before, settings = (
-        [digest.partition(".")[0] for digest in each] for each in (saved, here)
+        [digest.partition(".")[0] for digest in digests] for digests in (saved, here)
     )
     if settings == settings_before:
         pairs = zip(arguments, saved, here, strict=True)

@@ -77,12 +77,12 @@ class HostValuesReader:
         if stamp.layout != self._layout:
             self._layout = stamp.layout
             self._places = self._search()
-        if (places := self._places) is None:
+        if (locations := self._places) is None:
             return None
         return HostValues(
-            places,
-            [torch.stack(list(found)) for found in places.tensors],
-            [state[key] for state, key in places.plain],
+            locations,
+            [torch.stack(list(found)) for found in locations.tensors],
+            [state[key] for state, key in locations.plain],
             {
                 name: list(map(dict, optimizer.inner.param_groups))
                 for name, optimizer in optimizers.items()

@@ -319,14 +319,14 @@ class LoopState:
         if (passes := self.passes) is not None and resume.position is not None:
             random = end.get("random", {})
             ahead = end.get("ahead", [])
-            place = Place(
+            position = Place(
                 loader_positions.fitted(resume.position, passes.loader),
                 end.get("epoch"),
                 end.get("passes", 0),
                 passes.order,
                 ahead[0] if ahead else random,
             )
-            passes.resume(place, [*ahead, random] if ahead else [])
+            passes.resume(position, [*ahead, random] if ahead else [])
             passes.leaves_passes = end.get("leaves_passes", False)
             if "fetches" in end:
                 passes.ahead = FetchedAhead(*end["fetches"])
@@ -406,15 +406,15 @@ class LoopState:
         if at == "fetch" and moment is not None and moment.at == "step":
             return
         random = resume.end["random"]
-        places_itself = at == "step" and not self.framework
+        restores_position = at == "step" and not self.framework
         if moment is None or not resume.knows_random:
             self.doubt(
                 f"what the script does after step {resume.step} (an evaluation) draws no random "
                 "numbers and steps no scheduler: it was not seen to its end, and may not run again"
             )
-            if moment is None and places_itself:
+            if moment is None and restores_position:
                 return
-        elif places_itself:
+        elif restores_position:
             now = self._random()
             if now not in (random, {**random, **moment.random}):
                 self.doubt(

@@ -298,9 +298,9 @@ class _Megatron(_WithMasters):
                 # Else another pipeline stage or tensor rank has the same block.
                 if low < high and block.replica_id[:2] == (0, 0):
                     size = (1,) * block.prepend_axis_num + tuple(block.local_shape)
-                    place = (tuple(block.global_shape), tuple(block.global_offset), size)
+                    region = (tuple(block.global_shape), tuple(block.global_offset), size)
                     values = (low - begin, high - low, index[id(master)], low - first)
-                    found.append(Fragment(block.key, *place, *values))
+                    found.append(Fragment(block.key, *region, *values))
         return found
 
     def _scaler(self) -> Any:

@@ -238,14 +238,14 @@ class Passes(OrderOnly):
             self.generators.apply(self._refetches.pop(0))
         else:
             self.loop.fetching()
-        place = self.place(self.generators.capture()) if self.ahead.counts else None
+        position = self.place(self.generators.capture()) if self.ahead.counts else None
         try:
             batch = super().fetch(iterator, plain)
         finally:
             if len(self._refetches) == 1:
                 self.generators.apply(self._refetches.pop())
-        if place is not None:
-            self.ahead.fetched(place)
+        if position is not None:
+            self.ahead.fetched(position)
         return batch
 
     def _check_epoch_goes_on(self, saved: Place) -> None:

@@ -70,7 +70,7 @@ def shuffle_buffer(loader: Any) -> str:
         attributes = getattr(stage, "__dict__", {})
         if "shuffl" in type(stage).__name__.lower() and "buffer_size" in attributes:
             return type(stage).__name__
-        values = (each for value in attributes.values() for each in _items(value))
+        values = (item for value in attributes.values() for item in _items(value))
         inner = [
             value
             for value in values
@@ -107,7 +107,7 @@ def _lacks_scheduler(state: TrainingState) -> bool:
     groups = (
         getattr(optimizer.inner, "param_groups", ()) for optimizer in state.optimizers.values()
     )
-    return any("initial_lr" in group for each in groups for group in each)
+    return any("initial_lr" in group for param_groups in groups for group in param_groups)
 
 
 def _regroups_gradients(model: Any) -> bool:

@@ -120,9 +120,9 @@ def _own_parameters(module: Any) -> dict[int, Any]:
         state = submodule._get_fsdp_state() if hasattr(type(submodule), "_get_fsdp_state") else None
         groups = getattr(state, "_fsdp_param_groups", None)  # earlier versions have one
         for group in groups or filter(None, [getattr(state, "_fsdp_param_group", None)]):
-            for each in group.fsdp_params:
+            for parameter in group.fsdp_params:
                 for name in ("_unsharded_param", "_sharded_post_forward_param"):
-                    found[id(getattr(each, name, None))] = each.sharded_param
+                    found[id(getattr(parameter, name, None))] = parameter.sharded_param
     return found
 
 

@@ -72,7 +72,7 @@ class StateStamp:
     def __init__(self, groups: Sequence[TensorGroup], *, samples: bool = True) -> None:
         self.layout = [(_addresses(group.tensors), group.tables) for group in groups]
         self._versions = [_versions(group) for group in groups]
-        self._samples = [each for group in groups if samples for each in _samples(group)]
+        self._samples = [sample for group in groups if samples for sample in _samples(group)]
         self.before_optimizer = ""
 
     def why_replaced(self, groups: Sequence[TensorGroup], ignored: Iterable[Role] = ()) -> str:
@@ -109,8 +109,9 @@ class StateStamp:
         """Compare the samples with a finished copy. It reads them on the current stream."""
         sampled = {sample.address for sample in self._samples}
         starts = {
-            (tensor.data_ptr(), min(place.size, _SAMPLE_BYTES)): len(layout.head) + place.offset
-            for place, tensor in zip(layout.placements, layout.sources, strict=True)
+            (tensor.data_ptr(), min(placement.size, _SAMPLE_BYTES)): len(layout.head)
+            + placement.offset
+            for placement, tensor in zip(layout.placements, layout.sources, strict=True)
             if tensor.data_ptr() in sampled and tensor.is_contiguous()
         }
         for sample in self._samples:

@@ -233,7 +233,9 @@ class TrainingState:
         """
         tensors = {}
         derived = {
-            id(parameter) for each in self.optimizers.values() for parameter in each.derived()
+            id(parameter)
+            for optimizer in self.optimizers.values()
+            for parameter in optimizer.derived()
         }
         for key, module in self._modules().items():
             if any(
@@ -294,7 +296,9 @@ class TrainingState:
     def _list_roles(self) -> None:
         """Sort the listed tensors for `tensor_groups`, and note where the modules hold them."""
         trained = {
-            id(tensor): tensor for each in self.optimizers.values() for tensor in each.trained()
+            id(tensor): tensor
+            for optimizer in self.optimizers.values()
+            for tensor in optimizer.trained()
         }
         buffers = {(("model", name), full) for _, _, full, name in self._buffers}
         others: dict[str, dict[int, Any]] = {"model": {}, "extra": {}}
@@ -446,7 +450,9 @@ class TrainingState:
         masters = {
             id(parameter) for table in self._masters.values() for parameter in table.values()
         }
-        trained = (parameter for each in self.optimizers.values() for parameter in each.trained())
+        trained = (
+            parameter for optimizer in self.optimizers.values() for parameter in optimizer.trained()
+        )
         found = (
             parameter
             for parameter in trained
@@ -477,7 +483,9 @@ class TrainingState:
 
     def frozen_count(self) -> int:
         """Return how many of the optimizers' tensors get no gradient."""
-        trained = (parameter for each in self.optimizers.values() for parameter in each.trained())
+        trained = (
+            parameter for optimizer in self.optimizers.values() for parameter in optimizer.trained()
+        )
         return sum(not parameter.requires_grad for parameter in trained)
 
     def scheduler_step(self) -> int | None:
@@ -543,7 +551,9 @@ class TrainingState:
         tables = [*self._tensors.values(), *self._masters.values()]
         listed = {id(tensor) for table in tables for tensor in table.values()}
         optimizers = self.optimizers.values()
-        if not all(id(parameter) in listed for each in optimizers for parameter in each.trained()):
+        if not all(
+            id(parameter) in listed for optimizer in optimizers for parameter in optimizer.trained()
+        ):
             self.outdated = True
             raise SnapshotError(
                 "the model has new parameters; they are saved from the next step on"

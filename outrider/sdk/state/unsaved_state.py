@@ -141,9 +141,9 @@ def _generator_reader(generator: Any) -> Callable[[], object]:
     return read
 
 
-def _position(twister: tuple[Any, ...]) -> int:
+def _position(rng_state: tuple[Any, ...]) -> int:
     """Return the position in a state of numpy's `RandomState` or of Python's `Random`."""
-    return int(twister[2] if isinstance(twister[0], str) else twister[1][-1])
+    return int(rng_state[2] if isinstance(rng_state[0], str) else rng_state[1][-1])
 
 
 def _sample(values: list[Any]) -> list[bytes] | None:

@@ -132,9 +132,9 @@ class DeviceProgress:
                 # The host's clock only bounds the moment: nobody may have looked for a while.
                 end_ns = min(end_ns, max(step.end_ns, before_ns + int(seconds * 1e9)))
                 begin_ns = end_ns - int(seconds * 1e9)
-        figures = list(step.figures)
+        metrics = list(step.figures)
         if step.fetches:
-            figures[_DATA_SECONDS] = loader_time.seconds_after(step.fetches, before_ns)
-        self.page.end(step.step, begin_ns, end_ns, tuple(figures), step.nans)
+            metrics[_DATA_SECONDS] = loader_time.seconds_after(step.fetches, before_ns)
+        self.page.end(step.step, begin_ns, end_ns, tuple(metrics), step.nans)
         self._durations.append(end_ns - begin_ns)
         self._last = step.ended

@@ -201,17 +201,17 @@ class OwnWork:
         if has_device and self._marks.has_room and not graph_captures.is_active():
             self._add(self._device.mark(timed=False), in_pass=in_pass)
 
-    def _add(self, mark: Mark, *, in_pass: bool) -> None:
-        self._marks.add(mark, in_pass=in_pass, is_own_work=in_pass or self._is_unblocked)
+    def _add(self, event: Mark, *, in_pass: bool) -> None:
+        self._marks.add(event, in_pass=in_pass, is_own_work=in_pass or self._is_unblocked)
 
     def _now(self, *, begins: bool) -> _Time | None:
         if self._device.first is None:
             return time.monotonic()
         if graph_captures.is_active():
             return None
-        mark = self._device.mark()
-        self._add(mark, in_pass=begins)
-        return mark
+        event = self._device.mark()
+        self._add(event, in_pass=begins)
+        return event
 
 
 def device_place() -> DevicePlace | None:

@@ -176,9 +176,9 @@ class Progress:
 
     def has_diverged(self) -> bool:
         """Return whether the step in flight has reported a loss or a norm that is not finite."""
-        figures = self._figures
-        return figures is not _NO_FIGURES and any(
-            self._nans >> index & 1 or math.isinf(figures[index]) for index in _OF_GRADIENTS
+        metrics = self._figures
+        return metrics is not _NO_FIGURES and any(
+            self._nans >> index & 1 or math.isinf(metrics[index]) for index in _OF_GRADIENTS
         )
 
     def pop_figures(self, learning_rate: Callable[[], float]) -> tuple[tuple[float, ...], int]:
@@ -187,13 +187,13 @@ class Progress:
         Returns:
             The figures, and the bits of those that were reported as NaN.
         """
-        figures = self._figures
+        metrics = self._figures
         nans = self._nans
         self._figures = _NO_FIGURES
         self._nans = 0
-        if math.isnan(figures[_LR]) and not nans >> _LR & 1:
-            figures = (*figures[:_LR], learning_rate(), *figures[_LR + 1 :])
-        return figures, nans
+        if math.isnan(metrics[_LR]) and not nans >> _LR & 1:
+            metrics = (*metrics[:_LR], learning_rate(), *metrics[_LR + 1 :])
+        return metrics, nans
 
     def end_step(self, figures: tuple[float, ...], nans: int, ended: Mark | None = None) -> None:
         """Record that the host has ended its step; measure `data_s` if it was not reported.

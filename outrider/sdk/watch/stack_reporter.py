@@ -70,8 +70,8 @@ class StackReporter(threading.Thread):
             text = format_stack(sys._current_frames().get(self.training_thread))
             with contextlib.suppress(BlockingIOError):
                 connection.send(text.encode("utf-8", "replace"))
-                if (place := device_place()) is not None:
-                    connection.send(place.line().encode())
+                if (position := device_place()) is not None:
+                    connection.send(position.line().encode())
 
 
 def report_stacks(path: str, training_thread: int, **identity: object) -> None:
@@ -115,8 +115,12 @@ def _callee(frame: FrameType) -> str:
     # The callee is the last name loaded by an expression that begins where the call does.
     begins = (call.lineno, call.col_offset)
     for earlier in reversed(done):
-        place = earlier.positions
-        if earlier.opname in _LOADS and place and (place.lineno, place.col_offset) == begins:
+        location = earlier.positions
+        if (
+            earlier.opname in _LOADS
+            and location
+            and (location.lineno, location.col_offset) == begins
+        ):
             return str(earlier.argval)
     return ""
 

@@ -69,5 +69,7 @@ class WorkMarks:
         )
         if not passed:
             return None
-        _, marks, step, number, _, is_own_work = entries[passed - 1]
-        return DevicePlace(stage, marks, step, number, is_own_work, has_more=passed < len(entries))
+        _, event_count, step, number, _, is_own_work = entries[passed - 1]
+        return DevicePlace(
+            stage, event_count, step, number, is_own_work, has_more=passed < len(entries)
+        )
