@@ -53,24 +53,24 @@ def prune(root: Path, job: str, fence: int, *, keep: int, step: int | None = Non
     folders = step_folders(job_folder(root, job))
     if sum((folder / MANIFEST).exists() for _, folder in folders) <= keep:
         return
-    sound = [
+    valid = [
         at
         for at, folder in folders
         if (step is None or at <= step) and _is_sound(at, folder, record)
     ]
-    if len(sound) < keep:
+    if len(valid) < keep:
         return
     uploading = next((at for at, folder in folders if (folder / ARCHIVING).exists()), None)
-    held = {*before_spikes([entry for entry in folders if entry[0] in sound])}
+    held = {*before_spikes([entry for entry in folders if entry[0] in valid])}
     with contextlib.suppress(RestoreError):  # the next start reports it
         if (rollback := read_rollback(job_folder(root, job))) and not rollback.is_done:
             held.add(rollback.step)  # the job runs on until it is restarted
     for at, folder in folders:
-        if at < sound[keep - 1] and at != uploading and at not in held:
+        if at < valid[keep - 1] and at != uploading and at not in held:
             (folder / MANIFEST).unlink(missing_ok=True)
             shutil.rmtree(folder, ignore_errors=True)
     for at, folder in step_folders(job_folder(root, job) / RANK_STATES):
-        if at < sound[keep - 1] and at not in held:
+        if at < valid[keep - 1] and at not in held:
             shutil.rmtree(folder, ignore_errors=True)
 
 

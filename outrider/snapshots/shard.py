@@ -162,8 +162,10 @@ class ShardLayout:
         """Each tensor with its place in the shard."""
         start = len(self.head)
         return tuple(
-            PlacedTensor(name=place.name, tensor=tensor, at=start + place.offset, size=place.size)
-            for place, tensor in zip(self.placements, self.sources, strict=True)
+            PlacedTensor(
+                name=placement.name, tensor=tensor, at=start + placement.offset, size=placement.size
+            )
+            for placement, tensor in zip(self.placements, self.sources, strict=True)
         )
 
 
@@ -294,7 +296,7 @@ def not_finite(
     """
     import torch
 
-    sound = _is_number if infinite else math.isfinite
+    is_valid = _is_number if infinite else math.isfinite
     tensors, _, start = read_header(data, "copy")
     for name, entry in tensors.items():
         kind = _DTYPES.get(entry["dtype"], "")
@@ -310,7 +312,7 @@ def not_finite(
             piece = torch.view_as_real(piece) if dtype.is_complex else piece
             piece = piece.float() if dtype.itemsize == 1 else piece
             # Either end is NaN if any value is; five times as fast as testing each value.
-            if not all(sound(end) for end in piece.aminmax()):
+            if not all(is_valid(end) for end in piece.aminmax()):
                 return name
     return None
 
@@ -321,8 +323,8 @@ def _is_number(value: float) -> bool:
 
 def readable_digest(data: memoryview) -> str:
     """Return the fastest kind of digest that both this process and the shard's job can compute."""
-    theirs = json.loads(read_header(data, "copy").metadata).get("digest")
-    return digest_kind() if theirs == digest_kind() else SLOW_KIND
+    other_digest = json.loads(read_header(data, "copy").metadata).get("digest")
+    return digest_kind() if other_digest == digest_kind() else SLOW_KIND
 
 
 def read_facts(data: memoryview) -> ShardFacts:

@@ -52,8 +52,8 @@ class Turn:
             if text != self._seen:
                 self._seen = text
                 self._seen_at = now
-            patience = STALE_SECONDS * 2 ** min(self._number, _DOUBLINGS_MAX)
-            if text != _GIVEN_UP and now - self._seen_at < patience:
+            timeout_seconds = STALE_SECONDS * 2 ** min(self._number, _DOUBLINGS_MAX)
+            if text != _GIVEN_UP and now - self._seen_at < timeout_seconds:
                 break
             self._number += 1
             self._seen = None
