@@ -164,10 +164,10 @@ class CheckpointUse:
         if _CHECKPOINT_NAME.match(name):
             self._is_starting = False
             listed = {folder, os.path.dirname(folder)} if in_checkpoint else {folder}
-            looks = self._looked.get(path, set()).union(
+            lookups = self._looked.get(path, set()).union(
                 *(self._listed.get(name, ()) for name in listed)
             )
-            if not all(_only_removes(*look) for look in looks):
+            if not all(_only_removes(*lookup) for lookup in lookups):
                 self._record(Evidence.LOOKS, path)
             if not self._names_checkpoint:  # a better example than a log file
                 self._names_checkpoint = True

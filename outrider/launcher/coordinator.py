@@ -767,13 +767,13 @@ class Coordinator:
         )
 
     def _suspects(self, now: float) -> set[str]:
-        doubtful = (name for name, node in self.nodes.items() if node.join.is_last_choice)
-        return self._record.suspects(now).union(self.layout.placement.suspects, doubtful)
+        last_choices = (name for name, node in self.nodes.items() if node.join.is_last_choice)
+        return self._record.suspects(now).union(self.layout.placement.suspects, last_choices)
 
     def _first_slots(self, usable: list[str], now: float) -> tuple[str, ...] | None:
         plan = self.plan
-        places = {name: self.nodes[name].join.node_rank for name in usable}
-        ordered = sorted(usable, key=lambda name: (places[name] is None, places[name] or 0))
+        node_ranks = {name: self.nodes[name].join.node_rank for name in usable}
+        ordered = sorted(usable, key=lambda name: (node_ranks[name] is None, node_ranks[name] or 0))
         # The scheduler may not have learned of a quarantine yet; or a person has ended it there.
         ordered.sort(key=lambda name: self.nodes[name].join.is_last_choice)
         waited = now - self._since
@@ -783,7 +783,7 @@ class Coordinator:
             failed = {join.node_rank for join in joins if join.preflight == "failed"}
             positions = (at for at in range(len(self.nodes)) if at not in failed)
             in_order = all(
-                places[name] in (None, at) and not self.nodes[name].join.is_last_choice
+                node_ranks[name] in (None, at) and not self.nodes[name].join.is_last_choice
                 for at, name in zip(positions, first, strict=False)
             )
             is_chosen = in_order or waited >= ORDER_OF_NODES_SECONDS
@@ -817,13 +817,13 @@ class Coordinator:
 
     def _members(self) -> list[str]:
         """Return the launchers that take part, first the deputies in the order of takeovers."""
-        places = {name: index for index, name in enumerate(self.layout.slots)}
+        node_ranks = {name: index for index, name in enumerate(self.layout.slots)}
         without = set(self.layout.without)
         names = [
             name for name, node in self.nodes.items() if node.lost_t is None and name not in without
         ]
-        names.sort(key=lambda name: places.get(name, len(places) + self.nodes[name].number))
-        return list(dict.fromkeys([*choose_deputies(names, len(places)), *names]))
+        names.sort(key=lambda name: node_ranks.get(name, len(node_ranks) + self.nodes[name].number))
+        return list(dict.fromkeys([*choose_deputies(names, len(node_ranks)), *names]))
 
     def _publish_layout(self, now: float) -> None:
         """Send the deputies what they need to take over, and the others what is new to them."""

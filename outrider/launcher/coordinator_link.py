@@ -689,7 +689,7 @@ class CoordinatorLink:
             LauncherError: this launcher has yet to join, and cannot prove that it belongs there.
         """
         deadline = time.monotonic() + seconds
-        say_at = time.monotonic() + PATIENCE_SECONDS
+        warn_at = time.monotonic() + PATIENCE_SECONDS
         failures = FailedHandshakes(self._secrets, self._say)
         while not self.over:
             try:
@@ -698,8 +698,8 @@ class CoordinatorLink:
             except (OSError, TimeoutError) as error:
                 if self._layout.members:
                     return False
-                if time.monotonic() >= say_at:
-                    say_at += 4 * PATIENCE_SECONDS
+                if time.monotonic() >= warn_at:
+                    warn_at += 4 * PATIENCE_SECONDS
                     why = error.strerror or "no answer"
                     self._say(f"waiting for the first node at {target[0]}:{target[1]}: {why}")
             else:

@@ -123,12 +123,12 @@ class ForkServer:
 
     Args:
         control: the socket to the launcher.
-        marks: memory shared with all ranks: one byte for each, set when it finished a step.
+        step_flags: memory shared with all ranks: one byte for each, set when it finished a step.
     """
 
-    def __init__(self, control: socket.socket, marks: mmap.mmap) -> None:
+    def __init__(self, control: socket.socket, step_flags: mmap.mmap) -> None:
         self._control = control
-        self._marks = marks
+        self._step_flags = step_flags
         self._buffer = b""
         self._ranks: dict[int, ForkedRank] = {}  # by pid
         self._wake_read, wake_write = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
@@ -177,7 +177,7 @@ class ForkServer:
     def _start(self, start: RankStart) -> RankStart | None:
         """Fork a rank. Return `start` in the child."""
         parent = os.getpid()
-        self._marks[start.local_rank] = 0
+        self._step_flags[start.local_rank] = 0
         # Blocked, they wait for the child's handlers; ignored, they would be lost.
         mask = signal.pthread_sigmask(signal.SIG_BLOCK, IGNORED_SIGNALS)
         pid = os.fork()
@@ -212,7 +212,9 @@ class ForkServer:
             del self._ranks[pid]
             _signal_group(pid, signal.SIGKILL)  # data loaders and other children of the rank
             local_rank = rank.start.local_rank
-            trained = self._marks[local_rank] > 0 or time.monotonic() - rank.began_t > START_SECONDS
+            trained = (
+                self._step_flags[local_rank] > 0 or time.monotonic() - rank.began_t > START_SECONDS
+            )
             self._send({"exit": {"local_rank": local_rank, "code": rank.code, "trained": trained}})
 
     def _signal_all(self, number: int) -> None:
@@ -408,15 +410,17 @@ def _reseed() -> None:
         sys.modules["torch"].default_generator.seed()  # of the CPU; a GPU's is made when it opens
 
 
-def _watch_steps(marks: mmap.mmap, start: RankStart, checkpoints: CheckpointUse | None) -> None:
+def _watch_steps(
+    step_flags: mmap.mmap, start: RankStart, checkpoints: CheckpointUse | None
+) -> None:
     """Record the first run of an optimizer in shared memory; report every step if requested.
 
     A script that fails before its first step is not restarted for ever.
     """
 
     def on_step(*_: Any) -> None:
-        if not marks[start.local_rank]:
-            marks[start.local_rank] = 1
+        if not step_flags[start.local_rank]:
+            step_flags[start.local_rank] = 1
             if checkpoints is not None:
                 checkpoints.on_first_step()
             if start.timeouts is not None:
@@ -522,12 +526,12 @@ def main() -> None:
         control.sendall(json.dumps(ready).encode() + b"\n")
     except ConnectionError:
         return  # the launcher has given up meanwhile, and says why
-    marks = mmap.mmap(-1, mmap.PAGESIZE)
+    step_flags = mmap.mmap(-1, mmap.PAGESIZE)
     # From here the closed socket shows the launcher's end, and the ranks' children are ended too.
     die_with_parent(os.getppid(), 0)
-    start = ForkServer(control, marks).run()
+    start = ForkServer(control, step_flags).run()
     if start is not None:
-        run_rank(start, marks)
+        run_rank(start, step_flags)
     # Modules may remove their temporary files; to take torch apart would cost half a second.
     atexit._run_exitfuncs()
     os._exit(0)

@@ -47,6 +47,6 @@ def _is_waiting(stack: _Stack) -> bool:
 def _place(stack: _Stack) -> str:
     if not stack:
         return "no answer: stopped, or held in the kernel"
-    places = [f"{frame.function} ({frame.file}:{line})" for frame, line in stack]
+    locations = [f"{frame.function} ({frame.file}:{line})" for frame, line in stack]
     own = next((at for at, (frame, _) in enumerate(stack) if not is_library(frame)), 0)
-    return f"in {places[0]}" + (f", called from {places[own]}" if own else "")
+    return f"in {locations[0]}" + (f", called from {locations[own]}" if own else "")

@@ -161,13 +161,13 @@ def parse_endpoint(text: str, key: str) -> tuple[str, int]:
 def wait_for_name(host: str, seconds: float, say: Callable[[str], None]) -> None:
     """Wait until a host name resolves: that of a pod does only some time after the pod's start."""
     began = time.monotonic()
-    has_said = False
+    has_warned = False
     while (waited := time.monotonic() - began) < seconds:
         with contextlib.suppress(socket.gaierror):
             socket.getaddrinfo(host, None, type=socket.SOCK_STREAM)
             return
-        if waited >= 1 and not has_said:
-            has_said = True
+        if waited >= 1 and not has_warned:
+            has_warned = True
             say(f"waiting for the name {host} to resolve")
         time.sleep(0.5)
 

@@ -127,13 +127,13 @@ class _ImportReader:
         )
         for statement in tree.body:
             for node in _run_at_import(statement):
-                place = f"{path.name}:{getattr(node, 'lineno', statement.lineno)}"
+                location = f"{path.name}:{getattr(node, 'lineno', statement.lineno)}"
                 if READ_AT_IMPORT.match(_variable_set(node)):
-                    self.sets_late = self.sets_late or place
+                    self.sets_late = self.sets_late or location
                 if self.obstacle and not self._reads_all:
                     continue
                 if _has_effect(node) or not self._follow(node, package, certain=node is statement):
-                    self.obstacle = self.obstacle or place
+                    self.obstacle = self.obstacle or location
 
     def _follow(self, node: ast.AST, package: str, *, certain: bool) -> bool:
         """Note what a node imports; return False if its effect is unknown."""
