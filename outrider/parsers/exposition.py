@@ -73,8 +73,8 @@ class ExpositionReader:
             BadSampleError: the line is not valid.
         """
         if line.startswith("#"):
-            if mark := _SCRAPE.match(line):
-                self.t = float(mark[1])
+            if header := _SCRAPE.match(line):
+                self.t = float(header[1])
                 self.scrapes += 1
             return None
         line = line.strip()

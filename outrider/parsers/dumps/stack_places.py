@@ -26,9 +26,11 @@ def stacks_data(stacks: Mapping[int, Sequence[str]]) -> SignalData:
     """Return the data of the signal `stacks` for the answers of a node's ranks."""
     ranks: dict[DevicePlace, list[int]] = defaultdict(list)
     for rank, lines in sorted(stacks.items()):
-        if (place := read_place(lines)) is not None:
-            ranks[place].append(rank)
-    devices = [DevicesAt(ranks=tuple(mine), **place._asdict()) for place, mine in ranks.items()]
+        if (position := read_place(lines)) is not None:
+            ranks[position].append(rank)
+    devices = [
+        DevicesAt(ranks=tuple(group), **position._asdict()) for position, group in ranks.items()
+    ]
     data = {"places": msgspec.to_builtins(group_by_place(stacks))}
     return data | {"devices": msgspec.to_builtins(devices)} if devices else data
 
@@ -44,8 +46,8 @@ def group_by_place(stacks: Mapping[int, Iterable[str]]) -> list[StackPlace]:
         frames = read_frames(lines)
         ranks[activity_of([frame for frame, _ in frames]), _shown(frames)].append(rank)
     return [
-        StackPlace(ranks=tuple(mine), activity=activity, frames=shown)
-        for (activity, shown), mine in ranks.items()
+        StackPlace(ranks=tuple(group), activity=activity, frames=shown)
+        for (activity, shown), group in ranks.items()
     ]
 
 

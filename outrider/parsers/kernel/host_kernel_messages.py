@@ -57,11 +57,11 @@ def read_edac(text: str) -> Signal | None:
     if not match:
         return None
     event = "memory_corrected" if match[3] == "CE" else "memory_uncorrected"
-    place = " on ".join(match[4].split(" on ")[1:]).split(" (")[0] or match[4][:60]
+    location = " on ".join(match[4].split(" on ")[1:]).split(" (")[0] or match[4][:60]
     return kernel_signal(
         event,
         text,
-        data={"count": int(match[2]), "controller": int(match[1]), "place": place},
+        data={"count": int(match[2]), "controller": int(match[1]), "place": location},
         value=int(match[2]),
     )
 
@@ -404,8 +404,8 @@ def read_netdev(text: str) -> Signal | None:
         return kernel_signal("nic_broken" if is_gone else "nic_weak", text, **keys)
     if match["rest"] == "link " and not (match["name"] or "").startswith(("eth", "en", "ib")):
         return None  # disks have links too
-    said = text[match.end() :].lower()
-    state = next((word for word in ("up", "down") if said.startswith(word)), None)
+    remainder = text[match.end() :].lower()
+    state = next((word for word in ("up", "down") if remainder.startswith(word)), None)
     if state is None or not match["name"] or re.match(VIRTUAL_INTERFACE, match["name"]):
         return None
     return make_signal("link", text, data={"state": state}, **keys)
@@ -574,8 +574,10 @@ def read_disk_error(text: str) -> Signal | None:
 
 def read_superblock(text: str) -> Signal | None:
     """Parse a file system that cannot write its own records."""
-    place = _FS_DISK.search(text)
-    disk = next((part for part in place.groups() if part), "unknown") if place else "unknown"
+    disk_match = _FS_DISK.search(text)
+    disk = (
+        next((part for part in disk_match.groups() if part), "unknown") if disk_match else "unknown"
+    )
     return _storage(text, False, disk=disk, error="i/o")
 
 
@@ -599,8 +601,10 @@ def read_file_system(text: str) -> Signal | None:
     read_only = "Remounting filesystem read-only" in text
     if text.startswith("XFS (") and ("User initiated" in text or not _XFS_BAD.search(text)):
         return None
-    place = _FS_DISK.search(text)
-    disk = next((part for part in place.groups() if part), "unknown") if place else "unknown"
+    disk_match = _FS_DISK.search(text)
+    disk = (
+        next((part for part in disk_match.groups() if part), "unknown") if disk_match else "unknown"
+    )
     error = "read_only" if read_only else "file_system"
     return _storage(text, False, disk=disk, error=error, gone=read_only, event=error)
 

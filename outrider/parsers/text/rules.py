@@ -234,8 +234,8 @@ def first_record(line: str, gates: Gates, year: int) -> Record | None:
 def _apply(matched: Rule, line: str, year: int) -> Record | None:
     line = visible_text(line[:LINE_CHARS_MAX])
     match = matched.pattern.search(line)
-    if match is not None and (said := without_mentions(line)) != line:
-        match = matched.pattern.search(said) if matched.literal in said else None
+    if match is not None and (stripped := without_mentions(line)) != line:
+        match = matched.pattern.search(stripped) if matched.literal in stripped else None
     if match is None:
         return None
     groups = {name: text for name, text in match.groupdict().items() if text is not None}

@@ -318,7 +318,9 @@ class _Csv:
 
     def __init__(self, lines: Sequence[bytes]) -> None:
         lines = lines[self._title_rows(lines) :]
-        self._separator = next((mark for mark in ";\t|" if self._is_head(lines[:1], mark)), ",")
+        self._separator = next(
+            (separator for separator in ";\t|" if self._is_head(lines[:1], separator)), ","
+        )
         rows = [row for line in lines if (row := _row(line, self._separator))]
         self._count = Counter(map(len, rows)).most_common(1)[0][0] if rows else 0
         rows = [row for row in rows if len(row) == self._count]
@@ -424,8 +426,8 @@ class _Html:
     _SIGNS: Final = {b"&lt;": b"<", b"&gt;": b">", b"&quot;": b'"', b"&#39;": b"'", b"&amp;": b"&"}
 
     def feed(self, block: bytes, last: bool) -> bytes:
-        for name, sign in self._SIGNS.items():
-            block = block.replace(name, sign)
+        for name, character in self._SIGNS.items():
+            block = block.replace(name, character)
         return block
 
     @classmethod

@@ -199,8 +199,8 @@ def smi_table_fields(text: str) -> Iterator[Field]:
     for number, line in enumerate(text.split("\n"), 1):
         if row := _SMI_GPU_ROW.search(line):
             pci = address(line)
-            said = f"nvidia-smi table/volatile_uncorr_ecc: {row['ecc'].strip()}"
-            yield Field(said, number, pci=pci)
+            message = f"nvidia-smi table/volatile_uncorr_ecc: {row['ecc'].strip()}"
+            yield Field(message, number, pci=pci)
         elif heat := _SMI_TEMPERATURE.search(line):
             yield Field(f"nvidia-smi temperature/gpu_temp: {heat[1]} C", number, pci=pci)
 
@@ -245,10 +245,10 @@ def _read_xml(text: str) -> Iterator[Field]:
     def value(data: str) -> None:
         is_of_gpu = len(path) > 2 and path[1] == "gpu"
         if data.strip() and (is_of_gpu or path[1:] == ["attached_gpus"]):
-            said = f"nvidia-smi {'/'.join(path[2:] or path[1:])}: {data.strip()}"
+            message = f"nvidia-smi {'/'.join(path[2:] or path[1:])}: {data.strip()}"
             line = lines_before + parser.CurrentLineNumber
             pci = gpus[-1] if is_of_gpu else None
-            fields.append(Field(said, line, pci=pci, title_line=lines_before + 1))
+            fields.append(Field(message, line, pci=pci, title_line=lines_before + 1))
 
     parser.StartElementHandler = begin
     parser.EndElementHandler = lambda _name: path.pop()
@@ -348,7 +348,7 @@ def _dcgm_results(test: dict[str, Any], lines: Iterator[int]) -> Iterator[Field]
         if is_repeated or status.lower().startswith(("skip", "not run")):
             continue
         warnings = result.get("warnings") or []
-        said = [
+        messages = [
             str(warning.get("warning", "") if isinstance(warning, dict) else warning)
             for warning in (warnings if isinstance(warnings, list) else [warnings])
         ]
@@ -356,7 +356,7 @@ def _dcgm_results(test: dict[str, Any], lines: Iterator[int]) -> Iterator[Field]
             (result[key] for key in ("entity_id", "gpu_id", "gpu_ids") if key in result), ""
         )
         is_gpu = result.get("entity_group", "GPU") == "GPU" and str(number).isdecimal()
-        text = " ".join(f"dcgmi {test['name']}: {status}: {' '.join(said)}".split()).rstrip(":")
+        text = " ".join(f"dcgmi {test['name']}: {status}: {' '.join(messages)}".split()).rstrip(":")
         yield Field(text, line, gpu=int(number) if is_gpu else None)
 
 
@@ -379,7 +379,7 @@ def _read_table(text: str) -> Iterator[Field]:
     first = next(number for number, line in enumerate(lines) if _is_header(line))
     header = lines[first]
     ruler = lines[first + 1] if "".join(lines[first + 1 : first + 2]).startswith("--") else ""
-    doubt = None
+    caveat = None
     for number, line in enumerate(lines[first + 1 + bool(ruler) :], first + 2 + bool(ruler)):
         if not line.strip():
             continue
@@ -396,14 +396,14 @@ def _read_table(text: str) -> Iterator[Field]:
             yield Field(f"sacct {state}: {row.get('EXITCODE', '')}", number, job=job.split(".")[0])
         elif node is not None and _is_row_of_nodes(row, node):
             reason = row.get("REASON", "none")
-            said = f"sinfo {row.get('STATE') or 'down'}"  # `sinfo -R` lists only such nodes
-            yield Field(said if reason == "none" else f"{said}: {reason}", number, node=node)
-            if not (doubt or _KNOWN_STATE.match(row.get("STATE") or "down")):
-                doubt = f"line {number} gives {node} the state {row['STATE']!r}: no sign of health"
+            message = f"sinfo {row.get('STATE') or 'down'}"  # `sinfo -R` lists only such nodes
+            yield Field(message if reason == "none" else f"{message}: {reason}", number, node=node)
+            if not (caveat or _KNOWN_STATE.match(row.get("STATE") or "down")):
+                caveat = f"line {number} gives {node} the state {row['STATE']!r}: no sign of health"
         elif row.get("NODES") != "0":
             raise ReportError(f"line {number} is not a row of its table")
-    if doubt:
-        raise ReportError(doubt)
+    if caveat:
+        raise ReportError(caveat)
 
 
 def _is_row_of_nodes(row: dict[str, str], node: str) -> bool:

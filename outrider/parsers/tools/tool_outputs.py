@@ -190,9 +190,9 @@ def read_tools(text: str) -> Iterator[Field]:
             gpu=gpu_reading.gpu,
         )
     rows = text.split("\n")
-    doubt = _doubt_of_amd(of_amd)
+    caveat = _doubt_of_amd(of_amd)
     if "dcgmi diag" in names and not re.search(r"\+-+\+-+\+", text[text.rfind("Pass") :]):
-        doubt = "has a table of dcgmi diag that is cut off, or has no test that passed"
+        caveat = "has a table of dcgmi diag that is cut off, or has no test that passed"
     for number, line in _lines(text):
         is_known = number in amd_lines or bool(
             known.fullmatch(line) or known.fullmatch(rows[number - 1][:_LINE_CHARS_MAX].strip())
@@ -204,17 +204,17 @@ def read_tools(text: str) -> Iterator[Field]:
                 name = f"{tool.name.split()[0]} {test}" if test else f"{tool.name} state"
                 yield Field(f"{name}: {match['state']}", number, gpu=gpu, pci=address(line))
                 is_known &= re.fullmatch(tool.healthy, match["state"]) is not None
-        if not (is_known or doubt):
-            doubt = f"has the output of {names}, but line {number} is no sign of health: {line!r}"
-    if doubt:
-        raise ReportError(doubt)
+        if not (is_known or caveat):
+            caveat = f"has the output of {names}, but line {number} is no sign of health: {line!r}"
+    if caveat:
+        raise ReportError(caveat)
 
 
 def _doubt_of_amd(readings: list[Reading]) -> str | None:
     """Return why the values of rocm-smi do not show healthy GPUs; None if they do."""
     if odd := next((reading for reading in readings if reading.is_doubtful), None):
-        said = f"{odd.name}: {odd.value}"[:_LINE_CHARS_MAX]
-        return f"has the output of rocm-smi, but line {odd.line} is no sign of health: {said!r}"
+        message = f"{odd.name}: {odd.value}"[:_LINE_CHARS_MAX]
+        return f"has the output of rocm-smi, but line {odd.line} is no sign of health: {message!r}"
     silent = {reading.gpu for reading in readings} - {
         reading.gpu for reading in readings if reading.celsius
     }

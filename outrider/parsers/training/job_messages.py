@@ -43,8 +43,8 @@ def with_entry(
     if record is not None and record.kind in _OF_THE_MACHINE:
         return record
     found = _find(record, line, book, above)
-    if found is not None and (said := without_mentions(visible_text(line))) != line:
-        found = _find(record, said, book, above)
+    if found is not None and (stripped := without_mentions(visible_text(line))) != line:
+        found = _find(record, stripped, book, above)
     is_end = found.message.role == "end" if found else record is not None and record.kind == "done"
     if is_end and is_source_code(visible_text(line)):
         return None

@@ -184,11 +184,11 @@ def _from_table(text: str, file: str) -> dict[str, list[Point]]:
         if row == header or (count == 0 and _is_of_units(row, header)):  # a resume repeats it
             continue
         row.extend([""] * (len(header) - len(row)))
-        for name, places in columns.items():
-            if row[places.loss].strip().lower() not in _NO_VALUE:
-                cells = ["" if at is None else row[at] for at in (step, *places)]
+        for name, indices in columns.items():
+            if row[indices.loss].strip().lower() not in _NO_VALUE:
+                cells = ["" if at is None else row[at] for at in (step, *indices)]
                 points = runs.setdefault(name if name_at is None else row[name_at], [])
-                point = _point(cells, file, rows.line_num, "loss" if parts else names[places.loss])
+                point = _point(cells, file, rows.line_num, "loss" if parts else names[indices.loss])
                 if parts:
                     generator = (
                         _point([row[step], row[at], "", ""], file, point.line) for at in parts

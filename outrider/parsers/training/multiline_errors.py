@@ -59,32 +59,34 @@ def with_own_reasons(
         records = _with_reasons(block, records, year, book)
     if tracebacks:
         records = _with_last_exceptions(block, records, tracebacks, year, book)
-    if any(sign in outline for sign in (b"Error:", b"Exception:", _DEBUGGER_HEADING.encode())):
+    if any(marker in outline for marker in (b"Error:", b"Exception:", _DEBUGGER_HEADING.encode())):
         records = _with_whole_messages(block, records, year, book)
     return without_survived(block, records, tracebacks)
 
 
 def _with_whole_messages(block: bytes, records: Records, year: int, book: MessageBook) -> Records:
     """Join exceptions to the lines below them that no rule reads, where that gives an entry."""
-    places = [at for at, (_, record) in enumerate(records) if _is_bare(record) or _is_vague(record)]
-    if not places:
+    indices = [
+        at for at, (_, record) in enumerate(records) if _is_bare(record) or _is_vague(record)
+    ]
+    if not indices:
         return records
     known = {offset for offset, _ in records}
     lines = block.decode("utf-8", "replace").split("\n")
     joined = list(records)
     continued = 0
-    for place in places:
-        offset, record = records[place]
+    for index in indices:
+        offset, record = records[index]
         if _is_bare(record):
-            at, said = _next_words(lines, offset, record.rank)
+            at, message = _next_words(lines, offset, record.rank)
             heading = record.text.rstrip().removesuffix(":")
-            whole = parse_line(f"{heading}: {said}", year, book) if said else None
+            whole = parse_line(f"{heading}: {message}", year, book) if message else None
             if at not in known and whole and whole.entry and whole.entry.role == "cause":
                 record = whole
         if _is_vague(record) and continued < _CONTINUED_MAX:
             continued += 1
             record = _read_on(record, offset, lines, known, year, book)
-        joined[place] = (offset, record)
+        joined[index] = (offset, record)
     return joined
 
 
@@ -100,14 +102,14 @@ def _read_on(
     if text.endswith(_GRAPH_HEADING):
         return _with_reason_of_graph(record, lines[at : at + LINES_MAX], year, book)
     for _ in range(_MESSAGE_LINES_MAX if text.endswith(_HEADING_ENDS) else _WRAPPED_LINES_MAX):
-        at, said = _next_words(lines, at, record.rank)
-        if not said or at in known or _NO_MESSAGE.search(said):
+        at, message = _next_words(lines, at, record.rank)
+        if not message or at in known or _NO_MESSAGE.search(message):
             break
-        text = f"{text} {as_printed(said)}"
+        text = f"{text} {as_printed(message)}"
         whole = parse_line(text, year, book)
         if whole is None or whole.entry is None or whole.entry == record.entry:
             continue
-        is_passed_on = as_printed(said) != said
+        is_passed_on = as_printed(message) != message
         if whole.entry.role == "cause" and (is_passed_on or not _is_vague(whole)):
             return whole
     return record
@@ -146,11 +148,11 @@ def _next_words(lines: list[str], offset: int, rank: int | None) -> tuple[int, s
         line = visible_text(lines[at][:LINE_CHARS_MAX])
         if origin(line).rank not in (None, rank):
             continue
-        said = _RANK_TAGS.sub("", line).strip()
-        if HEADER in said or "above exception" in said:
+        message = _RANK_TAGS.sub("", line).strip()
+        if HEADER in message or "above exception" in message:
             break
-        if any(map(str.isalpha, said)):
-            return at, said
+        if any(map(str.isalpha, message)):
+            return at, message
     return offset, ""
 
 
@@ -161,27 +163,27 @@ def _with_reasons(block: bytes, records: Records, year: int, book: MessageBook) 
     added = []
     for offset, line in enumerate(lines):
         heading = next((heading for heading in _HEADINGS if heading in line), _HEADINGS[0])
-        before, found, said = line.partition(heading)
+        before, found, message = line.partition(heading)
         at = offset
-        if found and not said.strip() and offset + 1 < len(lines) and offset + 1 not in known:
+        if found and not message.strip() and offset + 1 < len(lines) and offset + 1 not in known:
             at = offset + 1
-            said = lines[at].removeprefix(before)
-        if said := said.strip(" \t\r'."):
-            groups = {"message": said[:_REASON_CHARS_MAX]}
+            message = lines[at].removeprefix(before)
+        if message := message.strip(" \t\r'."):
+            groups = {"message": message[:_REASON_CHARS_MAX]}
             reason = make_record("reason", lines[at][:LINE_CHARS_MAX], groups, year)
-            added.append((at, _as_warning(reason, said, known.get(at), year, book)))
+            added.append((at, _as_warning(reason, message, known.get(at), year, book)))
     return sorted(records + added, key=lambda entry: entry[0])
 
 
 def _as_warning(
-    reason: Record, said: str, of_line: Record | None, year: int, book: MessageBook
+    reason: Record, message: str, of_line: Record | None, year: int, book: MessageBook
 ) -> Record:
     """Return a reason as the warning of NCCL that it repeats, if that names a cause or a peer.
 
     Args:
         of_line: what a rule has read of its line. A paste may have the whole exception in one.
     """
-    warning = parse_line(f"NCCL WARN {said[:LINE_CHARS_MAX]}", year, book)
+    warning = parse_line(f"NCCL WARN {message[:LINE_CHARS_MAX]}", year, book)
     if warning is None:
         return reason
     if warning.entry is not None and warning.entry.role == "cause":

@@ -209,7 +209,7 @@ def parse_step(line: str, year: int) -> Record | None:
     found = _figures(low)
     if found is None:
         return None
-    values = {figure.name: low[figure.start : figure.end] for figure in found.places}
+    values = {field.name: low[field.start : field.end] for field in found.places}
     return _step_record(line, tuple(map(values.get, _NAMES)), year, found)
 
 
@@ -274,9 +274,9 @@ def _figures(low: str) -> _Figures | None:
     in_milliseconds = seconds is not None and "ms" in (seconds["unit"], seconds["unit2"])
     is_bare_count = step is not None and step.re is _COUNT
     may_have_prefix = _OF_A_PREFIX.search(low) is not None
-    places = tuple(found.values())
+    fields = tuple(found.values())
     moves = loss is not None and has_moving_target(low, low[: loss.start()].removesuffix("loss"))
-    return _Figures(places, is_evaluation, in_milliseconds, is_bare_count, may_have_prefix, moves)
+    return _Figures(fields, is_evaluation, in_milliseconds, is_bare_count, may_have_prefix, moves)
 
 
 def _is_in_metrics(low: str, at: int) -> bool:
@@ -287,25 +287,25 @@ def _is_in_metrics(low: str, at: int) -> bool:
 
 def _step_record(line: str, values: _Values, year: int, form: _Figures) -> Record:
     number, total, loss, norm, rate, scale, skipped, nans, seconds, stage = values
-    figures = StepPayload()
+    metrics = StepPayload()
     if loss is not None:
-        figures.loss = float(loss)
+        metrics.loss = float(loss)
     elif nans is not None and float(nans):
-        figures.loss = math.nan  # Megatron counts steps that are not finite, and prints no loss
+        metrics.loss = math.nan  # Megatron counts steps that are not finite, and prints no loss
     if form.has_moving_target:
-        figures.moving_target = True
+        metrics.moving_target = True
     if norm is not None:
-        figures.grad_norm = float(norm)
+        metrics.grad_norm = float(norm)
     if rate is not None and ((lr := float(rate)) or not _ROUNDED_RATE.search(line)):
-        figures.lr = lr
+        metrics.lr = lr
     if seconds is not None:
-        figures.step_s = _finite(float(seconds) / (1000 if form.is_in_milliseconds else 1))
+        metrics.step_s = _finite(float(seconds) / (1000 if form.is_in_milliseconds else 1))
     if skipped is not None:
-        figures.skipped = _finite(float(skipped))
+        metrics.skipped = _finite(float(skipped))
     if scale is not None:
-        figures.scale = _finite(float(scale))
+        metrics.scale = _finite(float(scale))
     if total is not None:
-        figures.total = int(total)
+        metrics.total = int(total)
     rank, wall, yearless = _prefix(line, year) if form.may_have_prefix else (None, None, False)
     return Record(
         kind="step",
@@ -315,7 +315,7 @@ def _step_record(line: str, values: _Values, year: int, form: _Figures) -> Recor
         yearless=yearless,
         step=Step(
             number=None if number is None else int(number),
-            figures=figures,
+            figures=metrics,
             is_evaluation=form.is_evaluation,
             is_bare_count=form.is_bare_count,
             stage=None if stage is None else int(stage),
@@ -404,10 +404,10 @@ class StepParser:
             return
         found = _figures(line.lower())
         assert found is not None
-        places = sorted(found.places, key=lambda figure: figure.start)
+        fields = sorted(found.places, key=lambda field: field.start)
         parts = []
         at = 0
-        for name, start, end in places:
+        for name, start, end in fields:
             if start < at or line[start - 1 : start].isdigit() or line[end : end + 1].isdigit():
                 return  # figures overlap, or a number is longer than the patterns allow
             mantissa, exponent, power = line[start:end].partition(
@@ -424,8 +424,8 @@ class StepParser:
             ]
             at = end
         parts.append(_any_digits(line[at:], 18))
-        at_place = {figure.name: number for number, figure in enumerate(places)}
-        in_order = itemgetter(*(at_place.get(name, -1) for name in _NAMES))
+        index_of = {field.name: number for number, field in enumerate(fields)}
+        in_order = itemgetter(*(index_of.get(name, -1) for name in _NAMES))
         self._forms.insert(0, (re.compile("".join(parts)), in_order, found))
 
 

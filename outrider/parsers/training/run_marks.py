@@ -55,14 +55,14 @@ def find_marks(block: bytes, first_line: int) -> list[Mark]:
         for start, line in _lines_with(literal, block)
         if (match := re.search(pattern, line))
     )
-    marks = []
+    markers = []
     number = first_line
     counted = 0
     for start, kind, subject, line in matches:
         number += block.count(b"\n", counted, start)
         counted = start
-        marks.append(Mark(number, kind, subject.decode(), line.decode("utf-8", "replace")))
-    return marks
+        markers.append(Mark(number, kind, subject.decode(), line.decode("utf-8", "replace")))
+    return markers
 
 
 def _lines_with(literal: bytes, block: bytes) -> Iterator[tuple[int, bytes]]:

@@ -247,8 +247,8 @@ def to_signal(
     if record.step is not None:
         if record.step.is_evaluation or record.step.number is None or record.step.is_bare_count:
             return None
-        figures: SignalData = msgspec.to_builtins(record.step.figures)
-        data = {key: value for key, value in figures.items() if value is not None}
+        metrics: SignalData = msgspec.to_builtins(record.step.figures)
+        data = {key: value for key, value in metrics.items() if value is not None}
     else:
         details = record.details
         if kind == "flight_record" and details.enqueued is None:
@@ -282,19 +282,19 @@ def _payload(kind: str, record_kind: str, details: Details) -> SignalData:
         # On another rank's request, a rank's watchdog reports its progress.
         progress = {"enqueued": details.enqueued, "completed": details.completed}
         return {_group(details): progress}
-    said: SignalData = msgspec.to_builtins(details)
+    detail_fields: SignalData = msgspec.to_builtins(details)
     for key in _SUBJECT:
-        said.pop(key, None)
+        detail_fields.pop(key, None)
     if kind == "process_exit":
-        said.pop("exitcode", None)
+        detail_fields.pop("exitcode", None)
     elif kind == "collective_timeout":
-        said = {_RENAMED.get(key, key): value for key, value in said.items()}
-        said["group"] = _group(details)
-        if (elapsed := said.pop("elapsed_ms", None)) is not None:
-            said["elapsed_s"] = elapsed / 1000
+        detail_fields = {_RENAMED.get(key, key): value for key, value in detail_fields.items()}
+        detail_fields["group"] = _group(details)
+        if (elapsed := detail_fields.pop("elapsed_ms", None)) is not None:
+            detail_fields["elapsed_s"] = elapsed / 1000
     else:
-        said["library"] = "gloo" if record_kind.startswith("gloo") else "nccl"
-    return said
+        detail_fields["library"] = "gloo" if record_kind.startswith("gloo") else "nccl"
+    return detail_fields
 
 
 def _group(details: Details) -> str:

@@ -51,8 +51,8 @@ def without_survived(
     warned = {at for at in own[:_ERRORS_MAX] if warning.search(lines[at][:LINE_CHARS_MAX])}
     rest = failures.keys() - handled - warned
     last = max(rest, default=0)
-    last_telling = max((at for at in rest if _has_own_cause(failures[at])), default=0)
-    survived = {at for at in handled if at < last} | {at for at in warned if at < last_telling}
+    last_with_cause = max((at for at in rest if _has_own_cause(failures[at])), default=0)
+    survived = {at for at in handled if at < last} | {at for at in warned if at < last_with_cause}
     return [(at, record) for at, record in records if at not in survived]
 
 

@@ -145,9 +145,9 @@ def parse_tracebacks(block: bytes, outline: bytes, before: bytes = b"") -> list[
         before: the block before it, in which a traceback may begin at a negative line.
     """
     above = before.rsplit(b"\n", LINES_MAX + 1)[-LINES_MAX - 1 : -1]
-    signs = (*_SIGNS, *_HANDLED_HEADINGS)
+    markers = (*_SIGNS, *_HANDLED_HEADINGS)
     searched = b"\n".join([*above[-_EXCERPT_LINES_MAX:], outline])
-    if not any(sign.encode() in searched for sign in signs):
+    if not any(marker.encode() in searched for marker in markers):
         return []
     headings = (*_HANDLED_HEADINGS, _THREAD_HEADING, *libraries().handled_tracebacks.headings)
     opener = re.compile("|".join(map(re.escape, (*_SIGNS, *headings, ".py"))))
@@ -336,9 +336,11 @@ class _Reader:
 
 def _is_of_logger(frame: TracebackFrame) -> bool:
     """Return whether a frame is a logger's, or of the standard library."""
-    place = f"{frame.path} in {frame.function}"
+    location = f"{frame.path} in {frame.function}"
     is_standard = not (frame.is_own or frame.package)
-    return is_standard or any(map(place.__contains__, libraries().handled_tracebacks.side_threads))
+    return is_standard or any(
+        map(location.__contains__, libraries().handled_tracebacks.side_threads)
+    )
 
 
 def _shorten(code: str) -> str:

@@ -84,8 +84,8 @@ def says_fatal(line: str) -> bool:
 
 def says_failure(line: str) -> bool:
     """Return whether a line has the words of a failure, and none that excuse them."""
-    said = _said(line)
-    return bool(_FATAL.search(said) or _FAILED.search(said)) and not _HARMLESS.search(said)
+    message = _said(line)
+    return bool(_FATAL.search(message) or _FAILED.search(message)) and not _HARMLESS.search(message)
 
 
 def is_only_a_notice(line: str) -> bool:
@@ -106,16 +106,16 @@ def _said(line: str) -> str:
 
 def entry_of_last_words(line: str, book: MessageBook) -> Message | None:
     """Return the entry of a complaint, or of an exception that a program logs without its type."""
-    said = without_mentions(as_printed(line[:LINE_CHARS_MAX]))
-    is_failure = says_failure(line) or _WITH_MODULE.match(said) or _has_type(said)
-    readings = [("exception.code", said), ("last_words", said)]
-    if is_failure and "[Errno " in said:
-        readings.append(("exception.code", _ERRNO.sub(_with_type, said, count=1)))
+    message = without_mentions(as_printed(line[:LINE_CHARS_MAX]))
+    is_failure = says_failure(line) or _WITH_MODULE.match(message) or _has_type(message)
+    readings = [("exception.code", message), ("last_words", message)]
+    if is_failure and "[Errno " in message:
+        readings.append(("exception.code", _ERRNO.sub(_with_type, message, count=1)))
     for form, text in readings:
         found = book.find("job", text, form)
         if not found or found.message.role != "cause" or found.message.is_catch_all:
             continue
-        if is_failure or form == "last_words" or _is_whole_message(said, found.message):
+        if is_failure or form == "last_words" or _is_whole_message(message, found.message):
             return found.message
     return None
 
@@ -150,8 +150,8 @@ def _is_whole_message(line: str, entry: Message) -> bool:
     known = [text for text in entry.literals if text in line]
     if matched := re.search(entry.pattern, line):
         known.append(matched[0])
-    is_telling = any(len(text) >= _TELLING_CHARS_MIN for text in known)
-    return is_telling and not (_HARMLESS.search(line.lower()) or is_source_code(line))
+    is_distinctive = any(len(text) >= _TELLING_CHARS_MIN for text in known)
+    return is_distinctive and not (_HARMLESS.search(line.lower()) or is_source_code(line))
 
 
 class Complaint(NamedTuple):
@@ -226,7 +226,7 @@ class LastWords:
                 self._lost_worker = None
             elif record.kind in _FAILURES and not self._has_failed:
                 self._has_failed = True
-                above = (lines[each].decode("utf-8", "replace") for each in reversed(range(at)))
+                above = (lines[index].decode("utf-8", "replace") for index in reversed(range(at)))
                 if entry := entry_of_lost_worker(record.text, above, self._book):
                     self._lost_worker = Complaint(entry, self._lines + at, record.text)
 
