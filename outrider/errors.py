@@ -23,12 +23,12 @@ class InputError(OutriderError):
         line: int | None = None,
         key: str | None = None,
     ) -> None:
-        place = file or ""
+        location = file or ""
         if line is not None:
-            place += f":{line}"
+            location += f":{line}"
         if key is not None:
-            place += f": {key}" if place else key
-        super().__init__(f"{place}: {message}" if place else message)
+            location += f": {key}" if location else key
+        super().__init__(f"{location}: {message}" if location else message)
         self.file = file
         self.line = line
         self.key = key

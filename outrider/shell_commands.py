@@ -56,13 +56,13 @@ def fill_in(template: str, names: Mapping[str, object]) -> str:
         names: by their placeholders in lower case. An unknown one keeps its placeholder.
     """
 
-    def replace(place: re.Match[str]) -> str:
-        name = names.get(place[0].lower())
+    def replace(placeholder: re.Match[str]) -> str:
+        name = names.get(placeholder[0].lower())
         if name is None:
-            return place[0]
+            return placeholder[0]
         if _is_like_option(name) and re.fullmatch(r"outrider \w+ \w+", template):
             return f"-- {quote(name)}"
-        return argument(name, place[0])
+        return argument(name, placeholder[0])
 
     return _PLACEHOLDER.sub(replace, template)
 

@@ -692,8 +692,8 @@ class GroupRecord(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True,
 
     def __or__(self, newer: "GroupRecord") -> "GroupRecord":
         """Return what both say; `newer` counts where they differ."""
-        said = msgspec.structs.asdict(newer).items()
-        return msgspec.structs.replace(self, **{k: v for k, v in said if v is not None})
+        fields = msgspec.structs.asdict(newer).items()
+        return msgspec.structs.replace(self, **{k: v for k, v in fields if v is not None})
 
 
 class FlightRecordPayload(Payload):

@@ -28,8 +28,8 @@ def encoding_of(start: bytes) -> str | None:
     None: it cannot be told. A Western code page is also valid GB18030 by chance, so that is taken
     only if each run of other bytes than ASCII consists of whole characters.
     """
-    for mark, encoding in _MARKS:
-        if start.startswith(mark):
+    for bom, encoding in _MARKS:
+        if start.startswith(bom):
             return encoding
     if _decodes(start, "utf-8"):
         return "utf-8-sig"

@@ -167,8 +167,8 @@ class Message(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=T
     def asks_for(self) -> Response:
         """Its own response, or that of its class; `page` instead of a restart that cannot help."""
         response = self.response or FAULTS[self.fault].response
-        is_in_vain = response == "restart" and self.log == "job" and not self.is_restarted
-        return "page" if is_in_vain else response
+        is_futile = response == "restart" and self.log == "job" and not self.is_restarted
+        return "page" if is_futile else response
 
     @property
     def is_restarted(self) -> bool:
@@ -183,12 +183,12 @@ class Message(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=T
         """
         names = subject.names()
 
-        def name(place: re.Match[str]) -> str:
-            if place[1] in names:
-                return argument(names[place[1]], place[1].upper())
-            before = place.string[: place.start()]
-            is_in_sentence = place[1] == "node" and before.endswith(_PREPOSITIONS)
-            return "the node" if is_in_sentence else place[1].upper()
+        def name(placeholder: re.Match[str]) -> str:
+            if placeholder[1] in names:
+                return argument(names[placeholder[1]], placeholder[1].upper())
+            before = placeholder.string[: placeholder.start()]
+            is_in_sentence = placeholder[1] == "node" and before.endswith(_PREPOSITIONS)
+            return "the node" if is_in_sentence else placeholder[1].upper()
 
         return tuple(_PLACE.sub(name, step) for step in self.advice)
 
@@ -310,10 +310,13 @@ class MessageBook:
                 by_file[message.file] = found
         if len(by_file) < 2:
             return next(iter(by_file.values()), None)
-        beaten = {name for found in by_file.values() for name in found.message.wins_over}
+        overridden = {name for found in by_file.values() for name in found.message.wins_over}
         return max(
             by_file.values(),
-            key=lambda found: (found.message.name not in beaten, _specificity(found.message, line)),
+            key=lambda found: (
+                found.message.name not in overridden,
+                _specificity(found.message, line),
+            ),
         )
 
     def _candidates(self, log: Log, shape: str, form: str) -> tuple[Message, ...]:
@@ -322,13 +325,13 @@ class MessageBook:
         if (log, form) not in self._bare:
             kinds = {form, form.partition(".")[0]}
             self._bare[log, form] = tuple(
-                (text.translate(_NO_DIGITS), place)
-                for place, entry in enumerate(entries)
+                (text.translate(_NO_DIGITS), index)
+                for index, entry in enumerate(entries)
                 if not entry.forms or not kinds.isdisjoint(entry.forms)
                 for text in entry.literals or ("",)
             )
-        places = dict.fromkeys(place for text, place in self._bare[log, form] if text in shape)
-        return tuple(entries[place] for place in places)
+        indices = dict.fromkeys(index for text, index in self._bare[log, form] if text in shape)
+        return tuple(entries[index] for index in indices)
 
 
 def _has_any(text: str, literals: tuple[str, ...]) -> bool:

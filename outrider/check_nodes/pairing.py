@@ -53,7 +53,7 @@ def choose_pairs(
 
 def _take(candidates: deque[str], node: str, *wishes: Callable[[str, str], bool]) -> str:
     """Remove and return the first candidate that meets the first wish that any meets."""
-    fitting = (other for wish in wishes for other in candidates if wish(node, other))
+    fitting = (other for preference in wishes for other in candidates if preference(node, other))
     chosen = next(fitting, candidates[0])
     candidates.remove(chosen)
     return chosen

@@ -129,8 +129,8 @@ def choose_kills(run: Start) -> list[Kill]:
     evaluated.sort(key=lambda step: step == 0)
     candidates = (within, ends, ends, evaluated)
     return [
-        Kill(place, moment, next(iter(found), None))
-        for (place, moment), found in zip(_PLACES.items(), candidates, strict=True)
+        Kill(position, moment, next(iter(found), None))
+        for (position, moment), found in zip(_PLACES.items(), candidates, strict=True)
     ]
 
 

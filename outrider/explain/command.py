@@ -164,8 +164,8 @@ def _message(text: str, book: MessageBook) -> Message | None:
 
     record = parse_line(text, book=book)
     signal = KernelLog(bare=True, book=book).feed(text)
-    said, form = (signal.text or text, signal.data.get("event", "")) if signal else (text, "")
-    of_machine = book.find("kernel", said, form) or book.find("service", text)
+    message, form = (signal.text or text, signal.data.get("event", "")) if signal else (text, "")
+    of_machine = book.find("kernel", message, form) or book.find("service", text)
     other = of_machine or book.find("job", text, "last_words")
     return book.named(text) or (record and record.entry) or (other and other.message) or None
 

@@ -205,8 +205,8 @@ def _does(typed_dict: Explanation) -> str:
     if _RESTARTED not in rules and _NOT_RESTARTED not in rules:
         return DOES[response]
     if response in ("drain", "restart"):
-        does = "restarts the job" if _RESTARTED in rules else "notifies operators"
-        return f"{does} once its rank has ended; a job's own message takes no node out of service"
+        effect = "restarts the job" if _RESTARTED in rules else "notifies operators"
+        return f"{effect} once its rank has ended; a job's own message takes no node out of service"
     unless = ", unless its rank has ended (see below)" if _RESTARTED in rules else ""
     return DOES[response] + unless
 
@@ -277,7 +277,7 @@ def runbook(entry: FaultClass, codes: CodeBook) -> str:
     is_restarted = _RESTARTED in exits and entry.response != "restart"
     unless = ", unless a rank has ended (see below)" if is_restarted else ""
     is_in_place = entry.response == "restart" and entry.culprit not in OF_A_MACHINE
-    does = _RESTARTS_IN_PLACE if is_in_place else DOES[entry.response]
+    effect = _RESTARTS_IN_PLACE if is_in_place else DOES[entry.response]
     others = f"\n{entry.other_responses}" if entry.other_responses else ""
     return f"""# {entry.key}
 
@@ -296,7 +296,7 @@ def runbook(entry: FaultClass, codes: CodeBook) -> str:
 The log lines and counters of an incident: `outrider incidents INCIDENT`.
 
 ## What Outrider does
-Response `{entry.response}`: {does}{unless}.{others}
+Response `{entry.response}`: {effect}{unless}.{others}
 In mode `observe` it takes no action; in mode `advise` an operator must approve it.
 {exits}
 Repair: `{entry.repair}` ({REPAIRS[entry.repair]}).

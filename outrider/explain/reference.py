@@ -252,14 +252,14 @@ def man(folder: Path) -> None:
     )
 
 
-def _write(folder: Path, pages: Mapping[str, str]) -> None:
+def _write(folder: Path, documents: Mapping[str, str]) -> None:
     try:
         folder.mkdir(parents=True, exist_ok=True)
-        for name, text in pages.items():
+        for name, text in documents.items():
             (folder / name).write_text(text, encoding="utf-8")
     except OSError as error:
         raise InputError(f"cannot be written: {error.strerror}", file=str(folder)) from None
-    click.echo(f"{len(pages)} pages written to {folder}")
+    click.echo(f"{len(documents)} pages written to {folder}")
 
 
 def reference_pages() -> dict[str, str]:

@@ -115,7 +115,7 @@ class _Owner:
         if type(self.owner) not in (EarlyStopping, ModelCheckpoint):
             return state
         # Their scores may be on a device, which is waited for only when there is a new one.
-        values = [each for value in state.values() for each in _items(value)]
+        values = [item for value in state.values() for item in _items(value)]
         last = self._last
         if (
             last is None

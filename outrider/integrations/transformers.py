@@ -295,17 +295,17 @@ class _Callback(TrainerCallback):  # type: ignore[misc]
 
     def _check_global_batch(self, state: Any) -> None:
         """Refuse another global batch on the same ranks; with other ranks, say what it means."""
-        place = self._place
-        if place.saved is None or place.saved["global_batch"] == place.global_batch:
+        position = self._place
+        if position.saved is None or position.saved["global_batch"] == position.global_batch:
             return
-        before = place.saved["global_batch"]
+        before = position.saved["global_batch"]
         text = (
-            f"the global batch was {before}, and is {place.global_batch}. The Trainer finds its "
+            f"the global batch was {before}, and is {position.global_batch}. The Trainer finds its "
             f"place in the data from the step, so it continues as if it had seen "
-            f"{state.global_step * place.global_batch} samples, not {state.global_step * before}"
+            f"{state.global_step * position.global_batch} samples, not {state.global_step * before}"
         )
         advice = "keep the global batch by changing gradient_accumulation_steps"
-        if place.saved["ranks"] == place.ranks and not continues_any():
+        if position.saved["ranks"] == position.ranks and not continues_any():
             raise RestoreError(f"{text}. Either {advice}, or set {CONTINUE_VARIABLE}=1")
         info(f"{text}. To avoid that, {advice}", always=self._run.place.slot == 0)
 

@@ -34,6 +34,6 @@ def read_place(lines: Iterable[str]) -> DevicePlace | None:
     """Return the place among the lines of a stack; None: the rank has sent none."""
     for line in lines:
         if match := _LINE.match(line):
-            stage, marks, step, passed, is_own_work, has_more = map(int, match.groups())
-            return DevicePlace(stage, marks, step, passed, bool(is_own_work), bool(has_more))
+            stage, event_count, step, passed, is_own_work, has_more = map(int, match.groups())
+            return DevicePlace(stage, event_count, step, passed, bool(is_own_work), bool(has_more))
     return None

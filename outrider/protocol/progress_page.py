@@ -299,7 +299,7 @@ def _trainer_cell(raw: tuple[Any, ...] | None) -> cells.TrainerCell | None:
         return None
     open_step, open_ns, motion, step, begin, end, progress, phase_ns, phase, nans = raw[:10]
     *floats, unchanged, stage, reference_loss = raw[10:]
-    figures = {
+    metrics = {
         name: None if math.isnan(value) and not nans >> index & 1 else value
         for index, (name, value) in enumerate(zip(cells.FIGURES, floats, strict=True))
     }
@@ -316,7 +316,7 @@ def _trainer_cell(raw: tuple[Any, ...] | None) -> cells.TrainerCell | None:
         unchanged=unchanged - 1 if unchanged else None,
         stage=stage or None,
         reference_loss=reference_loss if 0 < reference_loss < math.inf else None,
-        **figures,
+        **metrics,
     )
 
 

@@ -126,8 +126,8 @@ def on_other_clock(summary: Signal, t: float, observed: list[float]) -> Signal:
         observed: the `observed_s` of each signal, in place of the `times` of its sender.
     """
     sent = summary.data
-    each = {**sent["each"], "observed_s": observed}
-    data = {"kind": sent["kind"], "ranks": sent["ranks"], "same": sent["same"], "each": each}
+    per_rank = {**sent["each"], "observed_s": observed}
+    data = {"kind": sent["kind"], "ranks": sent["ranks"], "same": sent["same"], "each": per_rank}
     if sent["processes"].count(None) < len(sent["ranks"]):
         data["processes"] = sent["processes"]
     return msgspec.structs.replace(summary, t=t, data=data)
@@ -157,10 +157,10 @@ def _single(summary: Signal, index: int) -> Signal:
 def as_node_ranks(summary: Signal) -> NodeRanks | None:
     """Return a received summary as one record; None if its ranks do not all say the same."""
     table = summary.data
-    each = table["each"]
-    if not OF_A_RANK.issuperset(each) or "observed_s" not in each:
+    per_rank = table["each"]
+    if not OF_A_RANK.issuperset(per_rank) or "observed_s" not in per_rank:
         return None
     first = _single(summary, 0)
     if not (is_expected(first) or is_commit(first) or is_progress(first)):
         return None
-    return NodeRanks(first, table["ranks"], each["observed_s"])
+    return NodeRanks(first, table["ranks"], per_rank["observed_s"])

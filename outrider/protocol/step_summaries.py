@@ -77,14 +77,16 @@ class NodeSteps(msgspec.Struct, gc=False):
 def as_node_steps(summary: Signal) -> NodeSteps | None:
     """Return the values of a summary that has passed `check`; None if any is unusual."""
     data = summary.data
-    ranks, same, each = data["ranks"], data["same"], data["each"]
-    if type(step := summary.value) is not int or not _OF_ALL.isdisjoint(each):
+    ranks, same, per_rank = data["ranks"], data["same"], data["each"]
+    if type(step := summary.value) is not int or not _OF_ALL.isdisjoint(per_rank):
         return None
-    first = _step(summary, ranks[0], {key: values[0] for key, values in each.items()})
+    first = _step(summary, ranks[0], {key: values[0] for key, values in per_rank.items()})
     repeated = {key: (same[key],) * len(ranks) for key in _OF_EACH.intersection(same)}
     try:
         shared = msgspec.convert(first.data, StepPayload)
-        return NodeSteps(step, ranks, first, shared, msgspec.convert(each | repeated, StepColumns))
+        return NodeSteps(
+            step, ranks, first, shared, msgspec.convert(per_rank | repeated, StepColumns)
+        )
     except msgspec.ValidationError:
         return None
 
@@ -97,8 +99,8 @@ def is_routine(signal: Signal) -> bool:
     return _is_finite(data.get("loss", 0.0)) and _is_finite(data.get("grad_norm", 0.0))
 
 
-def _is_finite(figure: object) -> bool:
-    return type(figure) is int or (type(figure) is float and math.isfinite(figure))
+def _is_finite(value: object) -> bool:
+    return type(value) is int or (type(value) is float and math.isfinite(value))
 
 
 def topics(signal: Signal) -> list[Hashable]:
@@ -141,14 +143,14 @@ def _is_plain(step: Signal) -> bool:
 def columns(run: list[Signal]) -> dict[str, dict[str, Any]]:
     """Return the values of `data` that are the `same` in all signals, and those of `each`."""
     same = {}
-    each = {}
+    per_rank = {}
     for key, value in run[0].data.items():
         values = [signal.data[key] for signal in run]
         if values.count(value) == len(run):
             same[key] = value
         else:
-            each[key] = values
-    return {"same": same, "each": each}
+            per_rank[key] = values
+    return {"same": same, "each": per_rank}
 
 
 def _summary(run: list[Signal]) -> Signal:
@@ -173,10 +175,10 @@ def check(summary: Signal) -> None:
 
 def expand(summary: Signal) -> list[Signal]:
     """Return the `step` signals of a summary that has passed `check`."""
-    each = summary.data["each"]
+    per_rank = summary.data["each"]
     return [
-        _step(summary, rank, dict(zip(each, values, strict=True)))
-        for rank, *values in zip(summary.data["ranks"], *each.values(), strict=True)
+        _step(summary, rank, dict(zip(per_rank, values, strict=True)))
+        for rank, *values in zip(summary.data["ranks"], *per_rank.values(), strict=True)
     ]
 
 

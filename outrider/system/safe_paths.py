@@ -175,7 +175,7 @@ def _walk(path: str | Path, visit: _Visit, *, make: bool = False) -> Iterator[in
         top = enter("/", None)
         here = top
         visit(top, "/")
-        place = ""
+        location = ""
         links = 0
         whole = str(path) if os.path.isabs(path) else f"{os.getcwd()}/{path}"
         waiting = whole.split("/")[::-1]
@@ -192,10 +192,10 @@ def _walk(path: str | Path, visit: _Visit, *, make: bool = False) -> Iterator[in
                 with contextlib.suppress(FileExistsError):
                     os.mkdir(name, 0o755, dir_fd=here)
                 below = enter(name, here)
-            visit(below, f"{place}/{name}")
+            visit(below, f"{location}/{name}")
             if not stat.S_ISLNK(os.fstat(below).st_mode):
                 here = below
-                place = f"{place}/{name}"
+                location = f"{location}/{name}"
                 continue
             target = os.readlink("", dir_fd=below)
             links += 1
@@ -204,7 +204,7 @@ def _walk(path: str | Path, visit: _Visit, *, make: bool = False) -> Iterator[in
             waiting += target.split("/")[::-1]
             if target.startswith("/"):
                 here = top
-                place = ""
+                location = ""
         yield here
 
 
@@ -219,16 +219,16 @@ def _guard(key: str, *, repair: bool = False) -> _Visit:
     # it.
     trusted = {0, os.geteuid(), os.stat("/").st_uid}
 
-    def check(descriptor: int, place: str) -> None:
+    def check(descriptor: int, location: str) -> None:
         status = os.fstat(descriptor)
-        _check_owner(status, trusted, place, key)
+        _check_owner(status, trusted, location, key)
         if not _others_write(status) or status.st_mode & stat.S_ISVTX:
             return
         # An agent with umask 0 creates its folder like this, without the sticky bit.
         if status.st_uid != os.geteuid() or _has_files_of_others(descriptor):
             mode = f"mode {stat.S_IMODE(status.st_mode):04o}"
             why = f"lets other users replace its files ({mode}): chmod go-w or +t"
-            raise InputError(f"{why}, or set another folder", file=place, key=key)
+            raise InputError(f"{why}, or set another folder", file=location, key=key)
         if repair:
             os.chmod(_by_descriptor(descriptor), stat.S_IMODE(status.st_mode) | stat.S_ISVTX)
 
@@ -259,13 +259,13 @@ def _check_own(end: int, path: Path, key: str) -> None:
                     _check_owner(below, trusted, os.path.normpath(path / folder / name), key)
 
 
-def _check_owner(status: os.stat_result, trusted: set[int], place: str, key: str) -> None:
+def _check_owner(status: os.stat_result, trusted: set[int], location: str, key: str) -> None:
     if status.st_uid in trusted:
         return
     what = "is a symbolic link made by" if stat.S_ISLNK(status.st_mode) else "belongs to"
     wanted = " or ".join(_user(uid) for uid in sorted({0, os.geteuid()}))
     why = f"{what} user {_user(status.st_uid)}, not {wanted}"
-    raise InputError(f"{why}: remove it, or set another folder", file=place, key=key)
+    raise InputError(f"{why}: remove it, or set another folder", file=location, key=key)
 
 
 def _others_write(status: os.stat_result) -> bool:

@@ -53,10 +53,10 @@ class DiscoveredSite:
 
     def merge(self, other: "DiscoveredSite") -> None:
         """Add the facts of another source; earlier facts take precedence."""
-        theirs = HostNames(other.nodes)
+        other_names = HostNames(other.nodes)
         for name, node in other.nodes.items():
             same = self._names.find(name) or name
-            if theirs.find(same) != name:  # that source has two hosts which it could be
+            if other_names.find(same) != name:  # that source has two hosts which it could be
                 self.notes.append(
                     f"nodes {same} and {name} differ only in case or domain, and are kept apart: "
                     "one source has several such names"

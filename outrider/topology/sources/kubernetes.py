@@ -50,10 +50,10 @@ def read(content: Any, file: str) -> DiscoveredSite:
     return site
 
 
-def _node(item: Any, place: str, file: str, site: DiscoveredSite) -> None:
+def _node(item: Any, location: str, file: str, site: DiscoveredSite) -> None:
     def table(value: Any, key: str) -> JsonObject:
         if not isinstance(value, dict):
-            raise InputError("must be an object", file=file, key=f"{place}.{key}".rstrip("."))
+            raise InputError("must be an object", file=file, key=f"{location}.{key}".rstrip("."))
         return value
 
     item = table(item, "")
@@ -62,7 +62,7 @@ def _node(item: Any, place: str, file: str, site: DiscoveredSite) -> None:
     meta = table(item.get("metadata"), "metadata")
     name = meta.get("name")
     if not isinstance(name, str) or not name:
-        raise InputError("is missing", file=file, key=f"{place}.metadata.name")
+        raise InputError("is missing", file=file, key=f"{location}.metadata.name")
     labels = {
         key: str(value) for key, value in table(meta.get("labels") or {}, "metadata.labels").items()
     }
@@ -70,7 +70,7 @@ def _node(item: Any, place: str, file: str, site: DiscoveredSite) -> None:
     tiers = _tiers(labels)
     addresses = status.get("addresses") or []
     if not isinstance(addresses, list):
-        raise InputError("must be a list", file=file, key=f"{place}.status.addresses")
+        raise InputError("must be a list", file=file, key=f"{location}.status.addresses")
     internal = [
         entry.get("address")
         for entry in addresses
@@ -82,7 +82,7 @@ def _node(item: Any, place: str, file: str, site: DiscoveredSite) -> None:
         power=_first(labels, _ZONE),
         switch=tiers[0] if tiers else None,
         address=next((address for address in internal if isinstance(address, str)), None),
-        gpus=_gpu_count(table(status.get("capacity") or {}, "status.capacity"), place, file),
+        gpus=_gpu_count(table(status.get("capacity") or {}, "status.capacity"), location, file),
     )
     site.links |= {(lower, upper) for lower, upper in pairwise(tiers) if lower != upper}
 
@@ -104,14 +104,14 @@ def _first(labels: dict[str, str], keys: tuple[str, ...]) -> str | None:
     return next((labels[key] for key in keys if labels.get(key)), None)
 
 
-def _gpu_count(capacity: JsonObject, place: str, file: str) -> int:
+def _gpu_count(capacity: JsonObject, location: str, file: str) -> int:
     for key in _GPU_RESOURCES:
         if key in capacity:
             if not _NUMBER.fullmatch(str(capacity[key])):
                 raise InputError(
                     f"must be a number of GPUs, not {capacity[key]!r}",
                     file=file,
-                    key=f"{place}.status.capacity.{key}",
+                    key=f"{location}.status.capacity.{key}",
                 )
             return int(capacity[key])
     return 0
