@@ -399,9 +399,9 @@ class DemoFleet:
             if order.attempt not in (None, job.attempt):
                 return
             for item in order.replace:
-                place = item.slot // GPUS
-                if item.to or job.nodes[place] == item.from_:
-                    job.nodes[place] = item.to or self._free_node() or item.from_
+                node_index = item.slot // GPUS
+                if item.to or job.nodes[node_index] == item.from_:
+                    job.nodes[node_index] = item.to or self._free_node() or item.from_
             job.stands = True
             job.attempt += 1
             self._tell_agents(job, "phase", "init")
@@ -446,8 +446,10 @@ class DemoServices:
         port = int(self._target.url.rstrip("/").rpartition(":")[2])
         self._client = SiteClient(self._members, self._security.operator_tokens()[0])
         fleet = self._fleet
-        pages = serving([*fleet.agents.values()], self._metrics_port, fleet.silent.__contains__)
-        async with self._client, receiving(self._receive, port=port), pages:
+        metrics_server = serving(
+            [*fleet.agents.values()], self._metrics_port, fleet.silent.__contains__
+        )
+        async with self._client, receiving(self._receive, port=port), metrics_server:
             for job in self._fleet.jobs.values():
                 self._fleet.describe(job)
             self._fleet.report_collectors(self._nodes)

@@ -77,9 +77,9 @@ class Communicator:
             Command(f"{collective.name} begins", kernel.begin, after=before),
             Command(collective.name, kernel.end, until=kernel.is_over, needs_peers=True),
         ]
-        mark = RUNTIME.launch(queue, commands)
+        event = RUNTIME.launch(queue, commands)
         if not RUNTIME.capture_of(queue):
-            self._last[collective.peer] = mark
+            self._last[collective.peer] = event
         return queue
 
     def abort(self) -> None:

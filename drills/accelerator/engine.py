@@ -151,8 +151,8 @@ class Engine:
         if self._failure:
             raise device_error(*self._failure)
 
-    def _request(self, marks: tuple[Mark, ...], *, is_patient: bool, is_bounded: bool) -> None:
-        if all(map(Mark.has_passed, marks)):
+    def _request(self, events: tuple[Mark, ...], *, is_patient: bool, is_bounded: bool) -> None:
+        if all(map(Mark.has_passed, events)):
             return
         # A thread that waits for a GPU is inside C++, where Python runs no signal handler. A wait
         # for a torch future has the same property; a wait for a lock of Python has not.
@@ -160,7 +160,7 @@ class Engine:
         with self.changing():
             if self._is_closed:
                 raise RuntimeError("the simulated device was shut down")
-            self._requests.append(_Request(marks, is_patient, is_bounded, answer))
+            self._requests.append(_Request(events, is_patient, is_bounded, answer))
         answer.wait()
 
     def _wake(self) -> None:

@@ -129,14 +129,14 @@ class Runtime:
             return queue.end()
         if len(queue.pending) >= self.queue_depth:
             self._wait("full queue", Mark(queue, queue.launched - self.queue_depth + 1))
-        mark = queue.end()
+        event = queue.end()
         for command in commands:
             if command.on_launch is not None:
                 command.on_launch()
-            mark = self.engine.submit(queue, command)
+            event = self.engine.submit(queue, command)
         if self.on_call is not None:
             self.on_call()
-        return mark
+        return event
 
     def order(self, queue: CommandQueue, after: Mark) -> None:
         """Let a stream's later work wait for a mark; the host goes on (`cudaStreamWaitEvent`)."""
@@ -173,23 +173,23 @@ class Runtime:
         self.engine.check()
         return mark.has_passed()
 
-    def _wait(self, cause: str, *marks: Mark) -> None:
-        for mark in marks:
-            self._count(cause, mark)
-        self.engine.wait(*marks)
+    def _wait(self, cause: str, *events: Mark) -> None:
+        for event in events:
+            self._count(cause, event)
+        self.engine.wait(*events)
         self.engine.check()
 
-    def _count(self, cause: str, mark: Mark) -> None:
+    def _count(self, cause: str, event: Mark) -> None:
         name = threading.current_thread().name
         with self._counting:
-            self.waits[HostWait(name, cause, mark.queue.device, mark.queue.number)] += 1
+            self.waits[HostWait(name, cause, event.queue.device, event.queue.number)] += 1
 
-    def _refuse_in_capture(self, marks: Sequence[Mark]) -> None:
+    def _refuse_in_capture(self, events: Sequence[Mark]) -> None:
         """Follow `cudaThreadExchangeStreamCaptureMode`; waits and queries count as unsafe."""
         for capture in self.captures:
             is_own = capture.thread == threading.get_ident()
             is_unsafe = capture.mode == "global" or (capture.mode == "thread_local" and is_own)
-            if is_unsafe or any(event.queue in capture.queues for event in marks):
+            if is_unsafe or any(event.queue in capture.queues for event in events):
                 raise capture.invalidate(ErrorCode.STREAM_CAPTURE_UNSUPPORTED)
 
 

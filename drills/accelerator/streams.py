@@ -139,16 +139,16 @@ class Event:
         queue = RUNTIME.current_queue() if stream is None else stream.queue
         if self._capture in RUNTIME.captures and self._mark is not None:
             RUNTIME.follow(queue, self._mark.queue)
-        elif (mark := self._recorded()) is not None:
-            RUNTIME.order(queue, mark)
+        elif (event := self._recorded()) is not None:
+            RUNTIME.order(queue, event)
 
     def query(self) -> bool:
-        mark = self._recorded()
-        return mark is None or RUNTIME.query(mark)
+        event = self._recorded()
+        return event is None or RUNTIME.query(event)
 
     def synchronize(self) -> None:
-        if (mark := self._recorded()) is not None:
-            RUNTIME.synchronize("synchronize", mark)
+        if (event := self._recorded()) is not None:
+            RUNTIME.synchronize("synchronize", event)
 
     def elapsed_time(self, end: "Event") -> float:
         """Return the milliseconds between the moments at which the device passed two events."""

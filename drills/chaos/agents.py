@@ -45,9 +45,9 @@ class EmulatedAgents:
     async def send_heartbeats(self) -> None:
         """Send until cancelled."""
         for seq in itertools.count(1):
-            heard = [node for node in self._nodes if node not in self.dead | self.muted]
+            reporting = [node for node in self._nodes if node not in self.dead | self.muted]
             for witness in filter(self._reaches, WITNESSES):
-                for node in heard:
+                for node in reporting:
                     self._site.send_heartbeat(witness, node, seq)
             await asyncio.sleep(1.0)
 

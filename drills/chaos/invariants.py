@@ -107,8 +107,8 @@ def _doubled(received: list[ReceivedWebhook]) -> Iterator[Violation]:
     for (_, job, attempt, _), count in orders.items():
         if count > 1:
             yield Violation("no action doubled", f"{count} restarts of {job} attempt {attempt}")
-    places = {(move.to, move.from_) for webhook in restarts for move in webhook.replace if move.to}
-    for spare, count in sorted(Counter(spare for spare, _ in places).items()):
+    moves = {(move.to, move.from_) for webhook in restarts for move in webhook.replace if move.to}
+    for spare, count in sorted(Counter(spare for spare, _ in moves).items()):
         if count > 1:
             yield Violation("no action doubled", f"{spare} replaces {count} nodes")
 

@@ -94,11 +94,11 @@ class _ChaosRun:
             await self._site.replace_ledger(from_backup=kind is FailureKind.LEDGER_RESTORED)
             return
         self._cluster.note(f"failure: {' '.join((*failure.services, kind))} {failure.seconds:g} s")
-        places = [(kind, service) for service in failure.services or ("",)]
-        self._cluster.failures.update(places)
+        targets = [(kind, service) for service in failure.services or ("",)]
+        self._cluster.failures.update(targets)
         async with self._site.failing(failure):
             await asyncio.sleep(failure.seconds)
-        self._cluster.failures.subtract(places)
+        self._cluster.failures.subtract(targets)
 
     async def _recovery(self) -> list[Violation]:
         """Wait until everything is well. Return what is not when the time is over."""

@@ -222,8 +222,8 @@ class VirtualSite:
 
     @contextlib.asynccontextmanager
     async def failing(self, failure: PlannedFailure) -> AsyncIterator[None]:
-        places = [(failure.kind, service) for service in failure.services or ("",)]
-        self.failures.update(places)
+        targets = [(failure.kind, service) for service in failure.services or ("",)]
+        self.failures.update(targets)
         for name in failure.services:
             process = self._processes[name]
             if failure.kind is FailureKind.KILLED:
@@ -231,7 +231,7 @@ class VirtualSite:
             elif failure.kind is FailureKind.STOPPED:
                 process.stopped = not process.killed
         yield
-        self.failures.subtract(places)
+        self.failures.subtract(targets)
         for name in failure.services:
             if not self.failures[FailureKind.STOPPED, name]:
                 self._processes[name].resume()

@@ -262,14 +262,14 @@ def drill(
     except (KeyboardInterrupt, asyncio.CancelledError):
         click.echo("outrider: interrupted; everything that was started has ended", err=True)
         return 130
-    page = write_report(folder, results, about)
+    report_path = write_report(folder, results, about)
     if not as_json:
         _table(results)
         for assumption in checked:
             click.echo(assumption.line())
-        click.echo(f"\nTrained on {job.describe_device()}. Report: {page}")
+        click.echo(f"\nTrained on {job.describe_device()}. Report: {report_path}")
         if checked:
-            click.echo(f"Attach {page.with_suffix('.json')} to a bug report.")
+            click.echo(f"Attach {report_path.with_suffix('.json')} to a bug report.")
     return (
         0
         if all(result.ok for result in results) and all(assumption.ok for assumption in checked)
@@ -411,8 +411,8 @@ async def _run_drill(
         results = await _run_faults(settings, chosen, repeat, baseline, as_json)
     except DrillError as error:
         if checked:  # they may say why the job does not run
-            page = write_report(folder, [], about | {"error": str(error)})
-            raise OutriderError(f"{error}; the assumptions are in {page}") from None
+            report_path = write_report(folder, [], about | {"error": str(error)})
+            raise OutriderError(f"{error}; the assumptions are in {report_path}") from None
         raise OutriderError(str(error)) from None
     for result in results:
         result.failures += baseline_failures

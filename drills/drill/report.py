@@ -448,15 +448,15 @@ def write_report(folder: Path, results: list[DrillResult], about: dict[str, str 
         for result in results
     ]
     _write(folder / "report.json", json.dumps({"about": machine, "faults": objects}, indent=1))
-    pictures = [
+    charts = [
         _curves(result) if result.losses and result.baseline_losses else "" for result in results
     ]
-    for number, (result, picture) in enumerate(zip(results, pictures, strict=True), 1):
-        if picture:
-            _write(folder / f"loss-{number:02}-{result.fault}.svg", picture)
-    page = folder / "report.html"
-    _write(page, _page(results, pictures, machine))
-    return page
+    for number, (result, chart) in enumerate(zip(results, charts, strict=True), 1):
+        if chart:
+            _write(folder / f"loss-{number:02}-{result.fault}.svg", chart)
+    report_path = folder / "report.html"
+    _write(report_path, _page(results, charts, machine))
+    return report_path
 
 
 def _write(path: Path, text: str) -> None:
@@ -470,7 +470,7 @@ def _page(results: list[DrillResult], pictures: list[str], about: dict[str, str 
         for key, value in about.items()
     )
     sections = "".join(
-        _section(result, picture) for result, picture in zip(results, pictures, strict=True)
+        _section(result, chart) for result, chart in zip(results, pictures, strict=True)
     )
     style = (files("drills.drill") / "report.css").read_text(encoding="utf-8")
     return (

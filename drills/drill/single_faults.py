@@ -181,8 +181,8 @@ def _old_files(root: Path, fence: int) -> set[str]:
     """Return the snapshot files whose fence is older than `fence`."""
     found = set()
     for path in root.glob("step-*/*"):
-        mark = [part for part in path.name.split(".") if part[:1] == "f" and part[1:].isdigit()]
-        number = int(mark[0][1:]) if mark else _manifest_fence(path)
+        tags = [part for part in path.name.split(".") if part[:1] == "f" and part[1:].isdigit()]
+        number = int(tags[0][1:]) if tags else _manifest_fence(path)
         if number is not None and number < fence:
             found.add(f"{path.parent.name}/{path.name}")
     return found

@@ -55,8 +55,8 @@ async def spoil_step(c: CampaignCluster, rank: int, factor: str, *, by_gpu: bool
     events = len(c.scheduler.events)
     skipped = set(skipped_steps(c.site.records()))
     known = {incident.incident for incident in await c.list_incidents()}
-    spoiled = SpoiledStep(step=step, rank=rank, factor=factor, node=node if by_gpu else "")
-    spoil(c.site.control(), spoiled)
+    corruption = SpoiledStep(step=step, rank=rank, factor=factor, node=node if by_gpu else "")
+    spoil(c.site.control(), corruption)
     await until(lambda: _newest_step(c, attempt) >= step - 1, "the job makes no steps", 60.0)
     began = time.monotonic()
     verdicts: list[IncidentView] = []
@@ -89,9 +89,11 @@ async def spoil_step(c: CampaignCluster, rank: int, factor: str, *, by_gpu: bool
         await c.operate("release", node=node, reason="repaired")
         if (found.subject.node, found.subject.rank) != (node, rank):
             raise DrillError(f"rank {rank} on {node} was faulty, not {found.subject}")
-    elif f"rank {rank} had the samples {_samples(c, attempt, spoiled)}." not in found.explanation:
+    elif (
+        f"rank {rank} had the samples {_samples(c, attempt, corruption)}." not in found.explanation
+    ):
         raise DrillError(f"the samples are not named: {found.explanation}")
-    if healthy := taken_out() - {spoiled.node}:
+    if healthy := taken_out() - {corruption.node}:
         raise DrillError(f"healthy nodes were taken out: {healthy}")
     for first in filter(None, map(c.first_step, c.attempts_after(attempt))):
         if first.step <= step - SAVE_EVERY_STEPS:
@@ -108,15 +110,15 @@ def _newest_step(c: CampaignCluster, attempt: int) -> int:
     return -1 if last is None else last.step
 
 
-def _samples(c: CampaignCluster, attempt: int, spoiled: SpoiledStep) -> str:
+def _samples(c: CampaignCluster, attempt: int, corruption: SpoiledStep) -> str:
     """Return the samples of the spoiled step, as the script itself has recorded them."""
-    path = c.site.records() / f"rank-{spoiled.rank}.attempt-{attempt}.jsonl"
+    path = c.site.records() / f"rank-{corruption.rank}.attempt-{attempt}.jsonl"
     for line in path.read_bytes().splitlines():
         with contextlib.suppress(msgspec.MsgspecError):
             record = msgspec.json.decode(line, type=StepRecord)
-            if record.step == spoiled.step:
+            if record.step == corruption.step:
                 return ", ".join(map(str, record.samples))
-    raise DrillError(f"rank {spoiled.rank} has no record of step {spoiled.step}")
+    raise DrillError(f"rank {corruption.rank} has no record of step {corruption.step}")
 
 
 @kind(

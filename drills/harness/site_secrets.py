@@ -57,7 +57,7 @@ def _holds_a_secret(path: Path) -> bool:
 
 def _overwrite(path: Path, values: set[bytes]) -> None:
     """Replace each value in a file by as many `x`."""
-    places = []
+    locations = []
     with path.open("rb") as file:
         if not os.fstat(file.fileno()).st_size:
             return
@@ -65,8 +65,8 @@ def _overwrite(path: Path, values: set[bytes]) -> None:
             for value in values:
                 at = -1
                 while (at := content.find(value, at + 1)) >= 0:
-                    places.append((at, len(value)))
-    if places:
+                    locations.append((at, len(value)))
+    if locations:
         with path.open("r+b") as file:
-            for at, length in places:
+            for at, length in locations:
                 os.pwrite(file.fileno(), b"x" * length, at)

@@ -163,8 +163,8 @@ class Slurm:
         except (OSError, subprocess.TimeoutExpired) as error:
             raise DrillError(f"{command[0]} failed: {error}") from None
         if done.returncode:
-            said = " ".join((done.stdout + done.stderr).split())
-            raise DrillError(f"{command[0]} failed: {said}")
+            output = " ".join((done.stdout + done.stderr).split())
+            raise DrillError(f"{command[0]} failed: {output}")
         return done.stdout
 
     def scontrol(self, *arguments: str) -> str:
@@ -278,10 +278,10 @@ class SlurmCluster(Slurm):
 
     def _steps(self, node: str = "") -> list[int]:
         """Return the processes of a node's jobs; without a node, all that use this Slurm."""
-        marks = {f"SLURM_CONF={self.folder / 'slurm.conf'}"}
+        markers = {f"SLURM_CONF={self.folder / 'slurm.conf'}"}
         if node:
-            marks.add(f"SLURMD_NODENAME={node}")
+            markers.add(f"SLURMD_NODENAME={node}")
         others = {int(name) for name in os.listdir("/proc") if name.isdecimal()} - {os.getpid()}
         return [
-            pid for pid in others if marks <= set(read_process_file(pid, "environ").split("\0"))
+            pid for pid in others if markers <= set(read_process_file(pid, "environ").split("\0"))
         ]

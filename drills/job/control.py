@@ -118,8 +118,8 @@ class ScriptControl:
         """Return the order to spoil this step, for whichever rank it is."""
         if self._spoiled_file is None or not self._spoiled_file.exists():
             return None
-        spoiled = msgspec.json.decode(self._spoiled_file.read_bytes(), type=SpoiledStep)
-        return spoiled if spoiled.step == step else None
+        corruption = msgspec.json.decode(self._spoiled_file.read_bytes(), type=SpoiledStep)
+        return corruption if corruption.step == step else None
 
     def during_step(self) -> None:
         """Wait within a step of a slow rank."""

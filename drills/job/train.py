@@ -194,7 +194,7 @@ class Text:
         text = "\n".join(topics[name] for name in sorted(topics))
         alphabet = sorted(set(text))
         assert len(alphabet) <= 256, "a byte a character"
-        table = {ord(character): place for place, character in enumerate(alphabet)}
+        table = {ord(character): index for index, character in enumerate(alphabet)}
         self.characters = len(alphabet)
         self.codes = torch.frombuffer(
             bytearray(text.translate(table), "latin-1"), dtype=torch.uint8
@@ -463,7 +463,7 @@ def _train(
     steps = int(env.get("DRILL_STEPS", "200"))
     start = _earlier_starts(env) + run.place.attempt
     control = ScriptControl(env.get("DRILL_CONTROL", ""), run.place.rank, start, steps)
-    pace = float(env.get("DRILL_PACE", "0"))
+    step_seconds = float(env.get("DRILL_PACE", "0"))
     read = env.get("DRILL_READ", "before")
     reads_itself = read != "never" and (read != "one-rank" or run.place.rank == 0)
     skipped = {int(step) for step in env.get("DRILL_SKIP", "").split(",") if step}
@@ -483,14 +483,14 @@ def _train(
             control.during_step()
             if fault is not None and fault.kind in ("nan", "error"):
                 _spoil(fault, job.module)
-            spoiled = control.spoiled(step.number)
-            with _wrong_scores(spoiled, job.module, env):
+            corruption = control.spoiled(step.number)
+            with _wrong_scores(corruption, job.module, env):
                 loss = job.compute_gradients(inputs, targets)
             norm = parallel.clip(job.module, CLIP)
             if read == "before":
                 step.report(loss=loss.item(), grad_norm=norm.item())
             optimizer.step()
-            if spoiled is not None and _EXPLODED_NORM < norm.item() < math.inf:
+            if corruption is not None and _EXPLODED_NORM < norm.item() < math.inf:
                 _damage(job.module)
             scheduler.step()
             if read == "after":
@@ -499,7 +499,7 @@ def _train(
             record(loss.item(), norm.item())
         else:
             reader.read([loss, norm], record)
-        if (rest := begin + pace - time.monotonic()) > 0:
+        if (rest := begin + step_seconds - time.monotonic()) > 0:
             time.sleep(rest)
 
 
@@ -515,14 +515,18 @@ def _spoil(fault: ScriptFault, module: torch.nn.Module) -> None:
 
 
 def _wrong_scores(
-    spoiled: SpoiledStep | None, module: torch.nn.Module, env: Mapping[str, str]
+    corruption: SpoiledStep | None, module: torch.nn.Module, env: Mapping[str, str]
 ) -> contextlib.AbstractContextManager[object]:
     """Return a context in which this rank's scores are wrong, if the step is spoiled here."""
-    if spoiled is None or spoiled.rank != int(env["RANK"]) or spoiled.node not in ("", _node(env)):
+    if (
+        corruption is None
+        or corruption.rank != int(env["RANK"])
+        or corruption.node not in ("", _node(env))
+    ):
         return contextlib.nullcontext()
     head = next(submodule for name, submodule in module.named_modules() if name.endswith("head"))
     hook: contextlib.AbstractContextManager[object] = head.register_forward_hook(
-        lambda _module, _inputs, scores: scores * float(spoiled.factor)
+        lambda _module, _inputs, scores: scores * float(corruption.factor)
     )
     return hook
 

@@ -327,8 +327,8 @@ def _print_episode(simulation: Simulation, number: int) -> None:
         }
         click.echo(json.dumps(line))
     for fault in record.faults:
-        place = {key: str(value) for key, value in fault.place.items()}
-        click.echo(json.dumps({"truth": fault.fault, "t": fault.t, "place": place}))
+        location = {key: str(value) for key, value in fault.place.items()}
+        click.echo(json.dumps({"truth": fault.fault, "t": fault.t, "place": location}))
     for change in record.changes:
         line = {
             "t": round(change.t, 6),
@@ -355,9 +355,9 @@ def _print_episode(simulation: Simulation, number: int) -> None:
 def print_tables(simulation: Simulation) -> None:
     """Print fault classes, detectors, failures and assumptions."""
     console = Terminal()
-    figures_of = {name: totals.figures() for name, totals in simulation.totals.items()}
-    console.print(_class_table(simulation.options, figures_of["outrider"]))
-    console.print(_detector_table(figures_of))
+    metrics_of = {name: totals.figures() for name, totals in simulation.totals.items()}
+    console.print(_class_table(simulation.options, metrics_of["outrider"]))
+    console.print(_detector_table(metrics_of))
     failures = simulation.totals["outrider"].failures
     for failure in failures[:10]:
         console.print(
@@ -387,16 +387,16 @@ def _class_table(options: Options, outrider: DetectorFigures) -> Table:
         f"{options.nodes:,} nodes x {options.gpus_per_node} GPUs, {options.days:g} days, "
         f"seed {options.seed}: seconds from fault to incident, precision and recall"
     )
-    places = ("place prec.", "place recall")
+    location_columns = ("place prec.", "place recall")
     times = ("p50", "p95", "p99", "max")
-    table = _table(title, ("class", "n", *times, "precision", "recall", *places))
-    for fault, figures in outrider.classes.items():
-        seconds = [_number(getattr(figures, f"{name}_s"), 2) for name in times]
+    table = _table(title, ("class", "n", *times, "precision", "recall", *location_columns))
+    for fault, metrics in outrider.classes.items():
+        seconds = [_number(getattr(metrics, f"{name}_s"), 2) for name in times]
         shares = [
-            _number(getattr(figures, key), 3)
+            _number(getattr(metrics, key), 3)
             for key in ("precision", "recall", "local_precision", "local_recall")
         ]
-        table.add_row(fault, str(figures.n), *seconds, *shares)
+        table.add_row(fault, str(metrics.n), *seconds, *shares)
     return table
 
 
@@ -405,14 +405,14 @@ def _detector_table(detectors: dict[str, DetectorFigures]) -> Table:
         "Detectors on the same events; false restarts and pages per 1000 node-days (95 % bound)",
         ("detector", "false restarts", "false pages", "lost steps", "save interval", "ETTR"),
     )
-    for name, figures in detectors.items():
+    for name, metrics in detectors.items():
         rates = []
         for key in ("false_restarts", "false_pages"):
-            rate = getattr(figures, f"{key}_per_1000_node_days")
-            upper = getattr(figures, f"{key}_per_1000_node_days_upper_95")
+            rate = getattr(metrics, f"{key}_per_1000_node_days")
+            upper = getattr(metrics, f"{key}_per_1000_node_days_upper_95")
             rates.append(f"{rate:.4g} (< {upper:.2g})")
-        lost = f"{figures.lost_steps:,}"
-        table.add_row(name, *rates, lost, f"{figures.interval_s:.0f} s", f"{figures.ettr:.4f}")
+        lost = f"{metrics.lost_steps:,}"
+        table.add_row(name, *rates, lost, f"{metrics.interval_s:.0f} s", f"{metrics.ettr:.4f}")
     return table
 
 

@@ -86,9 +86,9 @@ def draw_hang(rng: random.Random, style: Style, kind: str) -> Stall:
         )
     if kind == "host":
         stop = rng.choice(in_step(job, victim, lambda operation: operation.place != "load"))
-        place = rng.choice(("sleep", "lock", "loop"))
-        has_lock = place == "loop" and rng.random() < 0.5
-        return Stall(kind, job, victim, stop, place, has_lock=has_lock)
+        location = rng.choice(("sleep", "lock", "loop"))
+        has_lock = location == "loop" and rng.random() < 0.5
+        return Stall(kind, job, victim, stop, location, has_lock=has_lock)
     if rng.random() < 0.8:
         kernels = in_step(job, victim, lambda op: not op.group and op.place not in ("load", "read"))
         return Stall("device in a kernel", job, victim, rng.choice(kernels), device="stuck")
@@ -101,11 +101,11 @@ def draw_hang(rng: random.Random, style: Style, kind: str) -> Stall:
 def draw_pause(rng: random.Random, style: Style, kind: str) -> Stall:
     job = draw_job(rng, style)
     victim = 0 if kind.startswith("rank 0") else rng.randrange(len(job.programs))
-    place = dict(zip(PAUSES, ("save", "evaluate", "compile", "load", ""), strict=True))[kind]
-    at = "forward" if place == "compile" else "load"
+    location = dict(zip(PAUSES, ("save", "evaluate", "compile", "load", ""), strict=True))[kind]
+    at = "forward" if location == "compile" else "load"
     stop = in_step(job, victim, lambda operation: operation.place == at)[0]
-    has_lock = place == "save" and rng.random() < 0.3
-    return Stall(kind, job, victim, stop, place, has_lock=has_lock, is_pause=True)
+    has_lock = location == "save" and rng.random() < 0.3
+    return Stall(kind, job, victim, stop, location, has_lock=has_lock, is_pause=True)
 
 
 def answers(

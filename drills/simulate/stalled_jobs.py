@@ -142,17 +142,17 @@ class _Program:
 
     def fsdp2(self) -> None:
         reduced = None
-        for place in ("forward", "backward"):
-            gathered = self.collective("dp", "_all_gather_base", place)
-            if place == "forward" and gathered is not None:  # the root's work before its gather
+        for location in ("forward", "backward"):
+            gathered = self.collective("dp", "_all_gather_base", location)
+            if location == "forward" and gathered is not None:  # the root's work before its gather
                 self.operations[gathered].marks += [("reached", True), ("reached", False)]
             for layer in range(self._layout.layers):
-                self.add(place, gathered)
+                self.add(location, gathered)
                 if layer + 1 < self._layout.layers:
-                    gathered = self.collective("dp", "_all_gather_base", place)
-                self._compute(place)
-                if place == "backward":
-                    reduced = self.collective("dp", "_reduce_scatter_base", place)
+                    gathered = self.collective("dp", "_all_gather_base", location)
+                self._compute(location)
+                if location == "backward":
+                    reduced = self.collective("dp", "_reduce_scatter_base", location)
         self.add("backward", reduced)
 
     def pipeline(self) -> None:
@@ -177,13 +177,13 @@ class _Program:
         # The norm of the gradients is summed over the stages, in the group of the transfers.
         self.add("optimizer", self.collective("pp", "all_reduce"))
 
-    def _compute(self, place: str, awaits: int | None = None) -> None:
+    def _compute(self, location: str, awaits: int | None = None) -> None:
         with self.own_work(goes_on=self._layout.pipeline > 1):
-            self.add(place, awaits)
-            self.add(place, self._among_equals("tp", place))
+            self.add(location, awaits)
+            self.add(location, self._among_equals("tp", location))
 
-    def _among_equals(self, group: str, place: str) -> int | None:
-        if (at := self.collective(group, "all_reduce", place)) is not None:
+    def _among_equals(self, group: str, location: str) -> int | None:
+        if (at := self.collective(group, "all_reduce", location)) is not None:
             self.operations[at].marks.append(("reached", True))
         return at
 
@@ -250,8 +250,8 @@ class StalledJob:
         before = self.host[rank]
         while (at := self.host[rank]) < limit:
             queued = at - len(self._completed[rank])
-            place = self.programs[rank][at].place
-            if place != "load" and queued >= (1 if place == "read" else self._queue):
+            location = self.programs[rank][at].place
+            if location != "load" and queued >= (1 if location == "read" else self._queue):
                 break
             self.host[rank] += 1
         return self.host[rank] > before
@@ -335,14 +335,14 @@ class StalledJob:
             is_started = timing and at in self._started[rank]
             is_completed = at in self._completed[rank]
             # Collectives and transfers overwrite the same three numbers.
-            mine = status.setdefault(names[operation.group], {})
-            for word, is_so in (
+            group_status = status.setdefault(names[operation.group], {})
+            for word, applies in (
                 ("enqueued", True),
                 ("started", is_started),
                 ("completed", is_completed),
             ):
                 key = f"last_{word}_collective"
-                mine[key] = operation.seq if is_so else mine.get(key, -1)
+                group_status[key] = operation.seq if applies else group_status.get(key, -1)
             state = "completed" if is_completed else "started" if is_started else "scheduled"
             # Every entry has both counters of its group.
             counts = counters.setdefault(operation.group, {"collective_seq_id": 0, "p2p_seq_id": 0})

@@ -294,11 +294,11 @@ class Rank(Process):
         self.exit(-9)
 
     def obey(self, order: Order) -> None:
-        is_meant = order.job in (None, self._training.name) and order.attempt in (
+        is_addressed = order.job in (None, self._training.name) and order.attempt in (
             None,
             self.key.attempt,
         )
-        if not is_meant or self.is_lost:
+        if not is_addressed or self.is_lost:
             return
         if order.order == "stop" and self.is_alive:
             self._save_and_exit(STOPPED)

@@ -410,18 +410,18 @@ async def run_campaign(
         if left_out := [name for name in usual if name not in kinds and not settings.kinds]:
             log(f"not possible on this machine or with this job: {', '.join(left_out)}")
         outcomes = await _play(site, disk, plan, log)
-        calm = await _run_calm(site, plan, log)
+        fault_free = await _run_calm(site, plan, log)
     finally:
         if disk is not None:
             disk.unmount()
     trained = read_training(site.records())
-    compared, differences = compare(trained, calm)
+    compared, differences = compare(trained, fault_free)
     if settings.picture is not None:
         draw_picture(
             settings.picture,
             outcomes,
             trained.mean_losses(),
-            calm.mean_losses(),
+            fault_free.mean_losses(),
             is_equal=not differences,
         )
     return CampaignReport(

@@ -188,9 +188,9 @@ def smooth(losses: dict[int, float]) -> tuple[list[int], list[float]]:
     for step in steps:
         sums.append(sums[-1] + losses[step])
     means = []
-    for place in range(len(steps)):
-        low = max(0, place - half)
-        high = min(len(steps), place + half + 1)
+    for index in range(len(steps)):
+        low = max(0, index - half)
+        high = min(len(steps), index + half + 1)
         means.append((sums[high] - sums[low]) / (high - low))
     return steps, means
 

@@ -203,14 +203,14 @@ class DrillCluster:
     def events(self) -> list[SchedulerEvent]:
         """Return what scheduler and launchers did, in the order of time."""
         events = list(self.scheduler.events)
-        places: dict[int, str] = {}
+        node_of_rank: dict[int, str] = {}
         for attempt, ranks in sorted(self.starts.read().items()):
             for rank, start in ranks.items():
-                if places.get(rank, start.node) != start.node:
+                if node_of_rank.get(rank, start.node) != start.node:
                     events.append(
                         SchedulerEvent(t=start.t, what="replaced", slot=rank, to=start.node)
                     )
-                places[rank] = start.node
+                node_of_rank[rank] = start.node
                 events.append(
                     SchedulerEvent(
                         t=start.t, what="rank_started", node=start.node, rank=rank, attempt=attempt

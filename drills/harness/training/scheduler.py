@@ -237,9 +237,9 @@ class LocalScheduler(DrillScheduler):
             for name, node in self.nodes.items()
             if name not in self.quarantined and not node.is_lost
         ]
-        for place, node in enumerate(usable):
+        for node_rank, node in enumerate(usable):
             self._first = usable[0].name
-            await self._start_launcher(node, f"--node-rank={place}")
+            await self._start_launcher(node, f"--node-rank={node_rank}")
 
     async def node_is_up(self, node: DrillNode) -> None:
         await self._start_launcher(node)

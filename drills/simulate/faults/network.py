@@ -88,14 +88,14 @@ def switch_down(episode: Episode, victim: Victim, t: float) -> None:
 def domain_lost(episode: Episode, victim: Victim, t: float) -> None:
     """Cut the power of a rack."""
     rack = next(node.rack for node in episode.cell.fleet.nodes if node.node == victim.node)
-    place = {"rack": rack, "nodes": frozenset(victim.rack)}
+    location = {"rack": rack, "nodes": frozenset(victim.rack)}
     record_fault(
         episode,
         "domain.lost",
         t,
         victim,
         accept=("switch.down",),
-        place=place,
+        place=location,
         shard_lost=True,
         nodes=victim.rack,
     )
