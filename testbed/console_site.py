@@ -180,8 +180,8 @@ class ConsoleSite:
     def __init__(self, folder: Path, fleet: Fleet, witnesses: int = 1) -> None:
         self.folder, self.fleet = folder, fleet
         members = tuple(
-            Member(name=f"w{place + 1}", http_port=free_port(), heartbeat_port=9)
-            for place in range(witnesses)
+            Member(name=f"w{index + 1}", http_port=free_port(), heartbeat_port=9)
+            for index in range(witnesses)
         )
         self.section = WitnessSection(members=members, shared_vantage_ok=True)
         self.urls = [member.url for member in members]
@@ -213,11 +213,11 @@ class ConsoleSite:
             LedgerSection(path=str(self.folder / "ledger.db"), lease_seconds=LEASE_SECONDS)
         )
         await self.ledger.open()
-        for place in range(len(self.urls)):
-            await self._serve(place)
+        for index in range(len(self.urls)):
+            await self._serve(index)
 
-    async def _serve(self, place: int) -> None:
-        member = self.section.members[place]
+    async def _serve(self, index: int) -> None:
+        member = self.section.members[index]
         console = ConsoleSection(reports_dir=str(self.folder / "reports"), streams_max=3)
         config = Config(
             {
@@ -233,7 +233,7 @@ class ConsoleSite:
         async def status() -> SiteStatus:
             controls: list[Control] = await self.ledger.controls()
             council = read_leader_state((await self.ledger.leader_state()).council)
-            jobs = pages.history.job_states(council.standing(time.monotonic(), time.time()))
+            jobs = routes.history.job_states(council.standing(time.monotonic(), time.time()))
             return SiteStatus(
                 site="site-a",
                 mode=self.mode,
@@ -267,15 +267,15 @@ class ConsoleSite:
                 stalls=0,
             )
 
-        pages = Pages(access, config, self.ledger, status, self.sights[place])
+        routes = Pages(access, config, self.ledger, status, self.sights[index])
         operators.add_routes(
-            pages, Metrics(list, Histograms()), lambda: self.fleet, Policy(mode=self.mode)
+            routes, Metrics(list, Histograms()), lambda: self.fleet, Policy(mode=self.mode)
         )
-        reports.add_routes(pages)
-        add_console(pages)
-        self.pages.append(pages)
+        reports.add_routes(routes)
+        add_console(routes)
+        self.pages.append(routes)
         self._runners.append(
-            await serve(pages.application(1 << 20), member.address, member.http_port)
+            await serve(routes.application(1 << 20), member.address, member.http_port)
         )
 
     async def _close(self) -> None:
@@ -325,8 +325,8 @@ class ConsoleSite:
             Commit(term=lease.term, fence_before=0, fence=0, incidents=writes, council=council),
             "w1-1",
         )
-        for pages in self.pages:
-            pages.news.set()
+        for routes in self.pages:
+            routes.news.set()
 
     def audit(self, *entries: dict[str, Any]) -> None:
         """Write audit entries."""
@@ -341,12 +341,12 @@ class ConsoleSite:
 
     def send_heartbeats(self) -> None:
         """Send a heartbeat of every node to every witness."""
-        for sight in self.sights:
+        for recent_state in self.sights:
             for node in self.fleet.nodes:
-                sight.on_heartbeat(node.node)
+                recent_state.on_heartbeat(node.node)
 
     def tell(self, *signals: Signal) -> None:
         """Send signals to every witness."""
         for signal in signals:
-            for sight in self.sights:
-                sight.on_signal(signal)
+            for recent_state in self.sights:
+                recent_state.on_signal(signal)

@@ -66,12 +66,12 @@ async def unreliable_answer(chance: random.Random) -> Callable[[object], Awaitab
     """Return a receiver that randomly fails, hangs, answers late or slowly."""
 
     async def answer(_: object) -> int:
-        mood = chance.random()
-        if mood < 0.15:
+        draw = chance.random()
+        if draw < 0.15:
             return chance.choice([500, 503, 429])
-        if mood < 0.20:
+        if draw < 0.20:
             await asyncio.sleep(0.25)  # after the time-out, although the effect has happened
-        elif mood < 0.4:
+        elif draw < 0.4:
             await asyncio.sleep(chance.uniform(0.0, 0.03))
         return 200
 
@@ -121,17 +121,17 @@ async def run_kill_loop(
 
 
 async def _put_chain(leader: Leader, number: int, outcome: Outcome) -> None:
-    names = [f"{number}-{place}" for place in range(3)]
+    names = [f"{number}-{index}" for index in range(3)]
     await leader.put(
         *(
             row(
                 name,
-                CHAIN[place],
+                CHAIN[index],
                 incident=f"i{number}",
-                after=tuple(names[:place]),
+                after=tuple(names[:index]),
                 deadline=600.0,
             )
-            for place, name in enumerate(names)
+            for index, name in enumerate(names)
         )
     )
     outcome.put += [f"{name}.t1" for name in names]
@@ -158,12 +158,12 @@ def _evaluate(receiver: Receiver, outcome: Outcome) -> None:
     """Check that no action is lost, and that none takes effect before its predecessor."""
     outcome.lost = [name for name in outcome.put if name not in receiver.effects]
     outcome.repeats = len(receiver.got) - len(receiver.effects)
-    place = {name: number for number, name in enumerate(receiver.effects)}
+    order = {name: number for number, name in enumerate(receiver.effects)}
     first: dict[str, int] = {}
     for number, name in enumerate(receiver.ids):
         first.setdefault(name, number)
     for name in outcome.put:
         incident, step = name.removesuffix(".t1").split("-")
         before = f"{incident}-{int(step) - 1}.t1"
-        if before in place and (place[name] < place[before] or first[name] < first[before]):
+        if before in order and (order[name] < order[before] or first[name] < first[before]):
             outcome.out_of_order.append(name)

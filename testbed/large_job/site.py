@@ -236,8 +236,8 @@ class LargeSite:
         )
 
     async def _hears_all(self) -> bool:
-        heard = [status.heartbeats for status in await self.statuses()]
-        return min(heard, default=0) >= len(self.nodes)
+        heartbeats = [status.heartbeats for status in await self.statuses()]
+        return min(heartbeats, default=0) >= len(self.nodes)
 
     async def _repeat(self, seconds: float, work: Callable[[LargeJobNode], None]) -> None:
         while True:

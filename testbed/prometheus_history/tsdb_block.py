@@ -107,15 +107,15 @@ class Block:
         listed = []
         before = None
         for at in range(0, len(values), CHUNK_SAMPLES):
-            first, last, place = self._chunk(at, values[at : at + CHUNK_SAMPLES])
-            if not place:
+            first, last, reference = self._chunk(at, values[at : at + CHUNK_SAMPLES])
+            if not reference:
                 continue
             if before is None:
-                listed.append(_varint(first) + _uvarint(last - first) + _uvarint(place))
+                listed.append(_varint(first) + _uvarint(last - first) + _uvarint(reference))
             else:
                 times = _uvarint(first - before[0]) + _uvarint(last - first)
-                listed.append(times + _varint(place - before[1]))
-            before = last, place
+                listed.append(times + _varint(reference - before[1]))
+            before = last, reference
         body = _uvarint(len(listed)) + b"".join(listed)
         self._courses.append((body, crc32c(body), int(np.isfinite(values).sum())))
         return len(self._courses) - 1
@@ -138,7 +138,7 @@ class Block:
         (folder / "chunks").mkdir(parents=True)
         (folder / "chunks" / "000001").write_bytes(self._chunks)
         self._write_index(folder / "index", rows)
-        samples = sum(self._courses[course][2] for _, course in rows)
+        samples = sum(self._courses[series_index][2] for _, series_index in rows)
         meta = {
             "ulid": ULID,
             "minTime": int(self._times[0]),
@@ -161,12 +161,12 @@ class Block:
             file.write(b"\xba\xaa\xd7\x00\x02")
             file.write(_section(struct.pack(">I", len(symbols)) + b"".join(map(text, symbols))))
             series_at = file.tell()
-            for labels, course in rows:
+            for labels, series_index in rows:
                 file.write(bytes(-file.tell() % 16))
                 for pair in [("", ""), *labels]:
                     postings.setdefault(pair, []).append(file.tell() // 16)
                 head = _uvarint(len(labels)) + b"".join(numbers[a] + numbers[b] for a, b in labels)
-                chunks, crc, _ = self._courses[course]
+                chunks, crc, _ = self._courses[series_index]
                 crc = _joined_crc(crc32c(head), crc, len(chunks))
                 file.write(_uvarint(len(head) + len(chunks)) + head + chunks + crc.to_bytes(4))
             postings_at = file.tell()
@@ -179,5 +179,5 @@ class Block:
             file.write(_section(bytes(4)))
             offsets_at = file.tell()
             file.write(_section(b"".join(offsets)))
-            places = (5, series_at, postings_at, labels_at, postings_at, offsets_at)
-            file.write(_section(struct.pack(">6Q", *places))[4:])
+            section_offsets = (5, series_at, postings_at, labels_at, postings_at, offsets_at)
+            file.write(_section(struct.pack(">6Q", *section_offsets))[4:])

@@ -126,8 +126,8 @@ class Variation:
 
     def _scrapes(self, phase: int) -> Iterator[tuple[dict[str, str], np.ndarray]]:
         """Yield the labels of each copy of a series, and where on the grid it has samples."""
-        places = np.arange(len(self.site.times))
-        first, second = (places % PHASES == (phase + shift) % PHASES for shift in (0, 2))
+        indices = np.arange(len(self.site.times))
+        first, second = (indices % PHASES == (phase + shift) % PHASES for shift in (0, 2))
         if self.replicas == "one":
             yield {}, first
         elif self.replicas == "two":
