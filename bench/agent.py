@@ -482,8 +482,8 @@ def compare(other: Path, seconds: float, step_seconds: float) -> None:
         with ThreadPoolExecutor() as pool:
             theirs, ours = pool.map(lambda bench: measure_cost(bench, seconds), benches)
             measured = list(pool.map(measure_latencies, benches, ("3b", "3c")))
-        for found, figures in zip(measured, (theirs, ours), strict=True):
-            figures |= {f"{name}_ms": timing["p50_ms"] for name, timing in found.items()}
+        for found, metrics in zip(measured, (theirs, ours), strict=True):
+            metrics |= {f"{name}_ms": timing["p50_ms"] for name, timing in found.items()}
     print(f"{'':20}{'other':>10}{'this':>10}{'ratio':>8}")
     work = ("cpu_percent", "wake_ups_s", "instructions_s")
     memory = ("pss_mib", "unshared_mib", "anon_mib", "processes")

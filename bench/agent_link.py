@@ -47,13 +47,13 @@ def veth() -> Iterator[bool]:
 
 def write_site(folder: Path) -> tuple[Path, int]:
     """Write the configuration of one node and one witness; return it and its HTTP port."""
-    udp, page = free_ports(2)
+    udp, metrics_port = free_ports(2)
     members = free_members(1)
     make_secrets(folder)
     path = folder / "outrider.toml"
     path.write_text(
         f'[[fleet.nodes]]\nnode = "n1"\naddress = "127.0.0.1"\nnics = {{{NEAR} = "leaf1"}}\n'
-        f'[agent]\nrun_dir = "{folder}/run"\nudp_port = {udp}\nmetrics_port = {page}\n'
+        f'[agent]\nrun_dir = "{folder}/run"\nudp_port = {udp}\nmetrics_port = {metrics_port}\n'
         "collect = false\ncollectors = {ports = true}\n"
         f'[collectors]\ninterfaces = ["{NEAR}"]\n'
         f"{watch_settings(folder, members)}"

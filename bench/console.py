@@ -61,8 +61,8 @@ def visit(browser: Any) -> dict[str, float]:
         done({first_paint_ms: paint.startTime, map_ms: map.startTime});
       };
       look();"""
-    figures: dict[str, float] = browser.execute_async_script(script)
-    return figures
+    metrics: dict[str, float] = browser.execute_async_script(script)
+    return metrics
 
 
 def update(browser: Any, stage: ConsoleSite, number: int) -> tuple[float, float]:
@@ -84,7 +84,7 @@ def update(browser: Any, stage: ConsoleSite, number: int) -> tuple[float, float]
         });
         done();
       });"""
-    look = """
+    script = """
       const [done] = arguments;
       const look = () => {
         const marks = performance.getEntriesByName("outrider-drawn");
@@ -99,7 +99,7 @@ def update(browser: Any, stage: ConsoleSite, number: int) -> tuple[float, float]
     browser.execute_async_script(watch, number)
     began = time.time() * 1e3
     stage.put(make_incident(number))
-    inside, at = browser.execute_async_script(look)
+    inside, at = browser.execute_async_script(script)
     return float(inside), float(at) - began
 
 
@@ -133,7 +133,7 @@ def measure(nodes: int, incidents: int, runs: int) -> dict[str, Any]:
             log_in(browser, stage.urls[0])
             visits = [visit(browser) for _ in range(runs)]
             updates = [update(browser, stage, 100 + number) for number in range(runs)]
-            look = update_seconds(stage)
+            update_time = update_seconds(stage)
             over.set()
     finally:
         browser.quit()
@@ -145,7 +145,7 @@ def measure(nodes: int, incidents: int, runs: int) -> dict[str, Any]:
         "map_ms": _spread([visit["map_ms"] for visit in visits]),
         "update_in_page_ms": _spread([inside for inside, _ in updates]),
         "commit_to_map_ms": _spread([whole for _, whole in updates]),
-        "look_ms": round(look * 1e3, 1),
+        "look_ms": round(update_time * 1e3, 1),
     }
 
 
@@ -163,11 +163,11 @@ def main() -> None:
     if not (shutil.which("chromium") and shutil.which("chromedriver")):
         print("not measured: chromium or its driver is not installed")
         return
-    figures = measure(options.nodes, options.incidents, options.runs)
+    metrics = measure(options.nodes, options.incidents, options.runs)
     if options.json:
-        print(json.dumps(figures))
+        print(json.dumps(metrics))
         return
-    for key, value in figures.items():
+    for key, value in metrics.items():
         print(f"{key:20} {value}")
 
 

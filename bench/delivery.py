@@ -232,8 +232,8 @@ def main() -> None:
     if options.json:
         print(json.dumps(results))
         return
-    for name, figures in results.items():
-        shown = figures if isinstance(figures, dict) else {"": figures}
+    for name, metrics in results.items():
+        shown = metrics if isinstance(metrics, dict) else {"": metrics}
         print(f"{name:28}", "  ".join(f"{key} {value:.4g}" for key, value in shown.items()))
 
 

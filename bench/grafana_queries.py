@@ -234,10 +234,10 @@ def report(nodes: int, process: int) -> None:
 def main() -> None:
     nodes = int(sys.argv[1]) if len(sys.argv) > 1 else 1_500
     wait = float(sys.argv[2]) if len(sys.argv) > 2 else 150.0
-    pages = Process(target=serve, daemon=True)
-    pages.start()
-    with tempfile.TemporaryDirectory() as place, (Path(place) / "log").open("w") as log:
-        configure(Path(place), nodes)
+    server_process = Process(target=serve, daemon=True)
+    server_process.start()
+    with tempfile.TemporaryDirectory() as directory, (Path(directory) / "log").open("w") as log:
+        configure(Path(directory), nodes)
         server = subprocess.Popen(
             [
                 "prometheus",
@@ -245,7 +245,7 @@ def main() -> None:
                 "--storage.tsdb.path=data",
                 f"--web.listen-address=127.0.0.1:{PROMETHEUS}",
             ],
-            cwd=place,
+            cwd=directory,
             stdout=log,
             stderr=log,
         )
@@ -255,7 +255,7 @@ def main() -> None:
         finally:
             server.terminate()
             server.wait(60)
-            pages.terminate()
+            server_process.terminate()
 
 
 if __name__ == "__main__":

@@ -29,16 +29,16 @@ def judge(log: Path) -> tuple[str, str]:
         f"{finding['fault']} {finding['response']} {finding['culprit']}" for finding in found
     )
     answer += f" (wanted: {', '.join(label['faults'])})"
-    loud = [finding for finding in found if finding["response"] not in QUIET]
-    if label["user_error"] and any(finding["culprit"] in MACHINE_PARTS for finding in loud):
+    actionable = [finding for finding in found if finding["response"] not in QUIET]
+    if label["user_error"] and any(finding["culprit"] in MACHINE_PARTS for finding in actionable):
         return "user's error blamed on a machine", answer
     if (
         label["faults"] == ["none"]
-        and not loud
+        and not actionable
         and any(finding["response"] == "watch" for finding in found)
     ):
         return "harmless log with a finding at watch", answer
-    if "none" in label["faults"] and not loud:
+    if "none" in label["faults"] and not actionable:
         return "right: harmless", answer
     if label["faults"] == ["none"]:
         return "false alarm", answer

@@ -75,11 +75,11 @@ def main() -> int:
         folder = (options.keep or Path(temporary) / "site").resolve()
         folder.mkdir(parents=True)
         try:
-            figures = asyncio.run(measure(options, folder))
+            metrics = asyncio.run(measure(options, folder))
         except DrillError as error:
             print(f"large_job: {error}", file=sys.stderr)
             return 1
-    rounded = {name: round(value, 3 if value < 1000 else None) for name, value in figures.items()}
+    rounded = {name: round(value, 3 if value < 1000 else None) for name, value in metrics.items()}
     if options.json:
         setup = {"nodes": options.nodes, "witnesses": options.witnesses, "etcd": options.etcd}
         print(json.dumps(setup | rounded))

@@ -53,15 +53,15 @@ def main() -> None:
         tempfile.TemporaryDirectory(dir=given.folder) as disk,
         tempfile.TemporaryDirectory(dir="/dev/shm") as memory,
     ):
-        figures = commit_costs(Path(disk), Path(memory), given.ranks, given.tensors)
+        metrics = commit_costs(Path(disk), Path(memory), given.ranks, given.tensors)
         slots = Path(memory, "slots")
         slots.mkdir()
         copy = make_copy(slots / "j.0.1.copy", 1, given.tensors, given.megabytes * 10**6)
-        figures |= write_speeds(Path(disk), *copy) | send_speeds(Path(memory), *copy)
-    figures["load"] = os.getloadavg()[0]
-    for name, value in figures.items():
+        metrics |= write_speeds(Path(disk), *copy) | send_speeds(Path(memory), *copy)
+    metrics["load"] = os.getloadavg()[0]
+    for name, value in metrics.items():
         print(f"{name:32} {value:.3f}")
-    print(json.dumps(figures))
+    print(json.dumps(metrics))
 
 
 def make_copy(path, world, tensors, size_bytes):

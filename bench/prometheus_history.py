@@ -81,8 +81,8 @@ def main() -> int:
             seconds = time.monotonic() - began
             server_seconds, server_mib = server_figures(pid)
             asyncio.run(watch(site, url, pid))
-    *lines, figures = output.splitlines()
-    status, cpu_seconds, mib = map(float, figures.split())
+    *lines, metrics = output.splitlines()
+    status, cpu_seconds, mib = map(float, metrics.split())
     *found, last = map(json.loads, lines)
     summary = last["summary"]
     missed, extra = site.compare(found)

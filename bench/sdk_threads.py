@@ -38,9 +38,9 @@ def main(folder: Path) -> None:
         moments = {"exp_avg": part(), "exp_avg_sq": part()}
         optimizer.state[parameter] = {"step": torch.tensor(1.0), **moments}
     (folder / "area").touch()
-    place = RankIdentity(job="bench", root=folder, copies=str(folder / "area"))
+    identity = RankIdentity(job="bench", root=folder, copies=str(folder / "area"))
     plan = RunOptions(limits=Limits(stall_seconds=600))
-    with outrider.attach(model=model, optimizer=optimizer, place=place, plan=plan) as run:
+    with outrider.attach(model=model, optimizer=optimizer, place=identity, plan=plan) as run:
         copier, side = (time.pthread_getcpuclockid(t.ident) for t in (run._step_copier, run._side))
         seconds = []
         for number in range(COPIES):

@@ -56,7 +56,7 @@ def main() -> int:
         copier = StepCopier(run.copier, run._parts.budget)
         copier.start()
         run._parts.redundancy.step_copier = copier
-        held, pace = train(run, model, optimizer, steps)
+        held, step_time = train(run, model, optimizer, steps)
         newest = run.copier.newest()
         assert newest is not None and newest.step >= run.finished - 1, "the copies are missing"
         run.close()
@@ -66,7 +66,7 @@ def main() -> int:
         shutil.rmtree(folder)
     dist.destroy_process_group()
     print(f"{platform.machine()}, {os.cpu_count()} cores, load {os.getloadavg()[0]:.1f}")
-    print(f"{newest.length / 2**20:.0f} MiB, {layers} layers, steps of {pace:.0f} ms")
+    print(f"{newest.length / 2**20:.0f} MiB, {layers} layers, steps of {step_time:.0f} ms")
     median = statistics.median(held)
     other = statistics.median(saves)
     worst = sorted(held)[int(0.95 * len(held))]
@@ -83,15 +83,17 @@ def main() -> int:
 def periodic_stalls(model, optimizer, folder):
     """Return the milliseconds that periodic snapshots held the training thread."""
     stalls = []
-    place = RankIdentity(root=folder)
-    with outrider.attach(model=model, optimizer=optimizer, place=place, save_every_steps=1) as run:
+    identity = RankIdentity(root=folder)
+    with outrider.attach(
+        model=model, optimizer=optimizer, place=identity, save_every_steps=1
+    ) as run:
         for _ in range(SAVES):
             with run.step():
                 optimizer.step()
                 began = time.perf_counter()
             stalls.append(1e3 * (time.perf_counter() - began))
             run.writer.wait()
-            assert newest_step(folder, place.job) == run.finished
+            assert newest_step(folder, identity.job) == run.finished
     return stalls
 
 

@@ -135,10 +135,10 @@ def outcome(tool, states, folder, kind, chance):
         return "error"
     if all(map(torch.equal, tool.tensors(), states[1])):
         return "harmless"
-    went_back = isinstance(tool, Outrider) and tool.restored == 0
+    restarted_from_zero = isinstance(tool, Outrider) and tool.restored == 0
     return (
         "older one"
-        if went_back and all(map(torch.equal, tool.tensors(), states[0]))
+        if restarted_from_zero and all(map(torch.equal, tool.tensors(), states[0]))
         else "silently wrong"
     )
 

@@ -240,14 +240,14 @@ class Rank:
         self.optimizer = torch.optim.AdamW(self.model.parameters(), lr=0.01)
         scheduler = torch.optim.lr_scheduler.StepLR(self.optimizer, 2, 0.9)
         self.scheduler = scheduler
-        place = RankIdentity(
+        identity = RankIdentity(
             job=job, root=root, world=WORLD, rank=self.rank, slot=self.rank, fence=fence
         )
         return outrider.attach(
             model=self.model,
             optimizer=self.optimizer,
             scheduler=scheduler,
-            place=place,
+            place=identity,
             plan=RunOptions(save_every_steps=SAVE_EVERY, limits=LIMITS, seed=len(job)),
         )
 
@@ -329,11 +329,11 @@ def main_rank(layout: str, rank: int, folder: Path, seed: int, sets: int, result
         if rank == 0:
             shutil.copytree(base / "j", root / "j")
             damage = Damage(root / "j", base / "other", chance, before)
-            spoiled = [
+            corrupted = [
                 getattr(damage, kind)(step)
                 for kind, step in zip(kinds, (NEWEST, BEFORE), strict=False)
             ]
-            expected = STEPS[2 - (spoiled.index(False) if False in spoiled else len(spoiled))]
+            expected = STEPS[2 - (corrupted.index(False) if False in corrupted else len(corrupted))]
             plan = [(expected, root)]
         dist.broadcast_object_list(plan, 0)
         expected, root = plan[0]
@@ -351,11 +351,11 @@ def main_rank(layout: str, rank: int, folder: Path, seed: int, sets: int, result
         answers: list = [None] * WORLD
         dist.all_gather_object(answers, (wrong, [line for line in lines if "restored" not in line]))
         if rank == 0:
-            said = [line for _, found in answers for line in found]
+            messages = [line for _, found in answers for line in found]
             wrong = next((text for text, _ in answers if text), "")
-            if not wrong and not said and kinds[0] != "damaged_entry":
+            if not wrong and not messages and kinds[0] != "damaged_entry":
                 wrong = "nothing in the log"
-            results.put((layout, case, kinds, wrong, said))
+            results.put((layout, case, kinds, wrong, messages))
             shutil.rmtree(root)
     # If a snapshot does not fit one rank, all refuse it, and none waits for the others.
     torch.set_num_threads(1 + rank)
@@ -400,13 +400,13 @@ def main() -> int:
                     time.sleep(0.01)
                 if results.empty():
                     break
-                layout, case, kinds, wrong, said = results.get()
+                layout, case, kinds, wrong, messages = results.get()
                 count[kinds[0]] += 1
                 if wrong:
                     failed[kinds[0]] += 1
                     print(f"{layout} {case} {' + '.join(kinds)}: {wrong}")
                 if options.log or wrong:
-                    print(*(f"    {line}" for line in said), sep="\n")
+                    print(*(f"    {line}" for line in messages), sep="\n")
             for process in ranks:
                 process.join(60)
                 process.kill()

@@ -88,7 +88,7 @@ def main() -> int:
     options = parser.parse_args()
     chance = random.Random(0)
     newest = -1
-    torn = 0
+    partial = 0
     halfway = 0
     window_seconds = 0.01
     with tempfile.TemporaryDirectory(dir=options.folder) as name:
@@ -112,7 +112,7 @@ def main() -> int:
             wrong += filter(None, (why_unsound(snapshot, values=False) for snapshot in found.sets))
             step = found.sets[0].step if found.sets else -1
             if wrong or step < newest:
-                torn += 1
+                partial += 1
                 print(f"kill {fence}: {wrong or f'step {newest} is lost'}")
             halfway += any(root.glob(f"j/step-{step + 1:08d}/*.f{fence}.*"))
             # On any machine, half of the attempts complete a snapshot.
@@ -121,10 +121,10 @@ def main() -> int:
             if fence % 1000 == 0 or fence == options.kills:
                 print(
                     f"{fence} kills, {halfway} left a half-written snapshot, "
-                    f"{newest + 1} committed: {torn} torn",
+                    f"{newest + 1} committed: {partial} torn",
                     flush=True,
                 )
-    return int(torn > 0 or newest < 0)
+    return int(partial > 0 or newest < 0)
 
 
 if __name__ == "__main__":
