@@ -1,8 +1,8 @@
-"""The pure core: no clock, socket, thread or chance. Signals and time in, decisions out.
+"""Fault detection and recovery decisions, as two deterministic state machines without I/O.
 
-The core has two machines. An `Engine` is one witness: signals and time in; votes, views, probe
-requests and copy requests out. A `Council` is the leader: the votes and views of all witnesses,
-results of actions, operator commands and time in; incidents and actions out. Both have the methods
-`observe(event, now)`, `advance(now)` and `next_deadline()`, which are pure: no clock, no I/O, no
-randomness. `now` is monotonic seconds.
+An `Engine` is the detector of one witness (a monitoring server): it takes signals and returns
+votes, views, probe requests and copy requests. A `Council` runs on the leading witness: it takes
+the votes and views of all witnesses, action results and operator commands, and returns incidents
+and actions. Both have the methods `observe(event, now)`, `advance(now)` and `next_deadline()`,
+which use no clock, thread, I/O or randomness. `now` is monotonic seconds.
 """

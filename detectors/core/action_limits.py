@@ -1,4 +1,4 @@
-"""Decide whether an action is allowed now: modes, limits, maintenance, approvals and brakes.
+"""Decide whether an action is allowed: modes, limits, maintenance, approvals, circuit breakers.
 
 A refusal is a decision too, and it is recorded. Its text begins with a fixed word (`mode`, `limit`,
 `brake`, `paused`, `maintenance`, `approval`) that metrics count by.

@@ -1,4 +1,4 @@
-"""Cause and effect: which incident explains another, and by which rule.
+"""Decide whether one incident is a consequence of another, and by which rule.
 
 `RULES` is an ordered list. Each rule answers True (the effect follows from the cause), False (it
 does not) or None (the rule does not apply), and the first answer counts. What a fault class can

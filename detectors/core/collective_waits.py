@@ -1,4 +1,4 @@
-"""Find the ranks that a hung job waits for, from how far each rank is in its collectives.
+"""Find the ranks that a hung job waits for, from each rank's progress in its collectives.
 
 A rank waits in a group if it has joined a collective there that does not end. It waits for the
 members that have not joined it. The culprit is a rank that others wait for and that does not wait

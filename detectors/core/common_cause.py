@@ -1,4 +1,4 @@
-"""Find the smallest common cause of failing parts.
+"""Find the smallest shared component (switch, rack, feed, mount) that explains many failures.
 
 The site is a graph (`outrider.topology`). Its leaves are nodes, their network ports, and their uses
 of mounts; its inner vertices are what these share: leaf switch, rack, power feed, spine, rail,

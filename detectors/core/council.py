@@ -1,7 +1,8 @@
-"""The leader's half of the core: votes, views, results and commands in; incidents and actions out.
+"""The leader's state machine: turn the witnesses' votes into incidents and recovery actions.
 
-There is one incident for each cause: a suspicion that a known incident explains is merged into it,
-and so is an incident that turns out to be a consequence, whose cause then amends its recovery.
+It also receives the witnesses' views, action results and operator commands. There is one incident
+for each root cause: a suspected fault that a known incident explains is merged into it. So is an
+incident that turns out to be a consequence; the recovery of its cause is then updated.
 """
 
 from typing import Any, NotRequired, TypedDict, get_args, get_type_hints

@@ -1,4 +1,4 @@
-"""Count a job's failures in a row. Progress between two failures starts the count again.
+"""Detect crash loops by counting a job's consecutive failures; progress resets the count.
 
 A new snapshot is progress. Without one, as for a job with its own checkpoints, the steps decide.
 Some jobs number them from 0 in each attempt, so a long time of training counts as well as a later

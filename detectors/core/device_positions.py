@@ -1,8 +1,8 @@
-"""Which devices of a job that stands are behind, by the marks that the SDK puts into their streams.
+"""Find the GPUs that hold up a stalled job, from the CUDA events that the SDK records.
 
-Ranks with the same work pass the same marks. A device can wait only for one that has not come
-further, so the cause is among the last of them. In a pipeline the last of a stage may also wait for
-another stage; those that do not are within their own work.
+Ranks that do the same work pass the same events. A GPU can only wait for one that is no further
+ahead, so the cause is among those furthest behind. In a pipeline, the last GPU of a stage may also
+be waiting for another stage; those that are not waiting stopped inside their own computation.
 """
 
 from collections import defaultdict

@@ -1,7 +1,7 @@
-"""Which of a job's ended ranks the vote about one of its nodes lists.
+"""Select which of a job's exited ranks are listed in a vote about one of its nodes.
 
-A snapshot is not asked of those. If every node has a fault, only the first few order a snapshot, so
-the votes about the others need not list the whole job again.
+Listed ranks are not asked for a snapshot. If every node has a fault, only the first few trigger a
+snapshot, so the votes about the other nodes need not list the whole job again.
 """
 
 from itertools import islice

@@ -1,13 +1,11 @@
-"""The engine of one witness: signals and time in; votes, probe requests and copy requests out.
+"""The fault detector of one witness: turn signals into votes, probe requests and copy requests.
 
-`signal.t` and `now` are on this witness's monotonic clock: times of other machines are converted
-before. The engine never compares `data.sent_s`, which is on another machine's clock, with them.
+The engine contains no detection logic. It passes signals and time to the rules
+(`detectors.core.rulebook`) and returns their changes: a `Vote` for each suspected fault when it
+changes, renewed twice within its lifetime, and a `WitnessView` once a second.
 
-It sends a `Vote` for each suspicion when it changes, and twice within its lifetime while it lasts;
-and once a second what the witness sees (`WitnessView`).
-
-The engine judges nothing. It passes signals and time to the rules (`detectors.core.rulebook`), and
-returns what they have changed.
+`signal.t` and `now` are on this witness's monotonic clock; times from other machines are converted
+beforehand. `data.sent_s` is on another machine's clock and is never compared with them.
 """
 
 from collections.abc import Iterable, Iterator

@@ -1,8 +1,8 @@
-"""State that an engine needs after a restart of its witness.
+"""The part of an engine's state that must survive a restart of its witness.
 
-Silence has no signal: without this, a node that died, or a job that stopped, around the restart
-would never have been there. Nor does any signal repeat how low a loss or how fast a job once was.
-Nothing else is kept; evidence comes again.
+A node that died or a job that stopped around the restart sends no more signals, so without this
+state it would go unnoticed. No signal repeats a job's earlier loss level or step time either.
+Nothing else is kept, because evidence is reported again.
 """
 
 import msgspec

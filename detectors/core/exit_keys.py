@@ -1,4 +1,4 @@
-"""Which exits are suspicions of their own when thousands of ranks end for one reason."""
+"""Limit how many rank exits are tracked individually when thousands exit for one reason."""
 
 from dataclasses import dataclass, field
 from typing import Final

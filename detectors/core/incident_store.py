@@ -1,4 +1,4 @@
-"""All incidents: opened, merged, updated and closed according to the votes.
+"""The leader's incidents: open, merge, update and close them according to the votes.
 
 There is one incident for each cause, however many signals, ranks or collectors report it.
 """

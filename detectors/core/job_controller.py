@@ -1,10 +1,10 @@
-"""The controller of the jobs: bring each job to "training on healthy nodes".
+"""The reconciliation loop that brings each job back to training on healthy nodes.
 
-It is level-triggered, as the controllers of Kubernetes are. At each turn it collects the facts of
-every job that does not simply train, derives state and next step from them (`job_states`), and
-carries the step out. A lost, late or repeated report changes when it acts, not where it ends.
+It is level-triggered, like a Kubernetes controller. Each pass collects the facts about every job
+that is not training normally, derives its state and next step (`job_states`), and carries the step
+out. A lost, late or repeated report changes when it acts, but not the final state.
 
-A turn costs time for the jobs that are in trouble, and none for their ranks.
+The cost of a pass grows with the number of jobs in trouble, not with their ranks.
 """
 
 from typing import Final

@@ -1,6 +1,6 @@
-"""The pace of a whole job against its own past: slow steps in a row, a lower level, a slow decay.
+"""Detect that a job's step time exceeds its baseline: in a burst, as a shift, or by slow drift.
 
-A slow pace never becomes the usual one, so a finding ends only when the job is as fast as before.
+Slow steps never become the baseline, so a finding ends only when the job is as fast as before.
 """
 
 import math

@@ -1,7 +1,7 @@
-"""Recognize a job that was started again and counts its attempts from an earlier number.
+"""Detect that a job was started again and its attempt counter was reset.
 
-A Kubernetes Job that is suspended and resumed keeps its submission, and its new pods know nothing
-of the attempts before. Each such start begins a new *epoch*; attempts are ordered within one.
+A Kubernetes Job that is suspended and resumed keeps its submission, and its new pods have no record
+of earlier attempts. Each such start begins a new *epoch*; attempts are ordered within one.
 """
 
 from dataclasses import dataclass

@@ -1,4 +1,4 @@
-"""Whether a job moves, hangs or has ended, as one witness reports it in its view."""
+"""Classify a job as progressing, stalled or ended, for the view that a witness reports."""
 
 from typing import Final
 

@@ -1,9 +1,9 @@
-"""The course of a loss over a whole run: whether it still falls, and whether it has stayed higher.
+"""Track the long-term trend of a loss: whether it still falls, or stays above its best level.
 
-A job that names a reference run is also compared with that.
+A job that names a reference run is also compared with that run.
 
-All use windows that grow with the run, in constant memory. Steps are those of the run, so that a
-job that resumes continues its course.
+All checks use windows that grow with the run, in constant memory. Steps are counted over the whole
+run, so a resumed job continues its history.
 """
 
 import math

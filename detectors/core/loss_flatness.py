@@ -1,7 +1,7 @@
-"""Whether a loss has lost the noise of its batches, at once or from its start.
+"""Detect a flat loss: one that suddenly loses its batch-to-batch noise, or never had any.
 
-A loss that was smoothed, or that converges, changes less and less. That is no flatness in this
-sense: its trend is judged in `loss_course.py`.
+A smoothed or converging loss changes less and less. That does not count as flat here; its trend is
+evaluated in `loss_course.py`.
 """
 
 from collections import deque

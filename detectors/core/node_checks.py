@@ -1,4 +1,4 @@
-"""Decide which idle nodes are tested now: spares that wait, and the nodes of a job in a crash loop.
+"""Select the idle nodes to health-check now: waiting spares, and nodes of a crash-looping job.
 
 It is level-triggered. The council's state names the nodes whose test should be running, and the
 deliverer starts and stops tests to match. So a test ends when a restart takes its node.

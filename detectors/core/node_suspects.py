@@ -1,6 +1,7 @@
-"""Keep the failure record of each job (`outrider.recovery.failure_record`), and act on its results.
+"""Track which nodes repeatedly fail first under their jobs, and act on the result.
 
-The record sees the moves of ranks, whether the site or the job's launchers have decided them.
+Each job has a failure record (`outrider.recovery.failure_record`). It receives every move of ranks
+between nodes, whether the site or the job's launchers decided it.
 """
 
 from collections.abc import Collection

@@ -1,10 +1,10 @@
-"""Keep an open incident, and one alert, for every job that is down.
+"""Ensure that every job that is down has an open incident and exactly one alert.
 
-An outage begins when most witnesses report a stop that `job_states.is_outage` accepts. It lasts
-until most see the job move or end on purpose, or another attempt starts. Usually the incident of
-the cause is open and carries the outage. Where none is, whatever closed it, `job.standing` is
-opened: suspected at once, and confirmed when the job has had the time for a step. If attempts
-fail before they make a step, the first incident stays the carrier.
+An outage begins when a majority of witnesses report a stop that `job_states.is_outage` accepts. It
+lasts until a majority see the job progress or end on purpose, or another attempt starts. Usually
+the outage is attached to the open incident of its cause. If there is none, for whatever reason, a
+`job.standing` incident is opened: suspected at once, and confirmed when the job has had time for a
+step. If attempts fail before their first step, the outage stays with the first incident.
 """
 
 from collections.abc import Callable

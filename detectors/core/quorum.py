@@ -1,8 +1,8 @@
 """Count the witnesses' votes on one suspected fault, and decide what a missing vote means.
 
 Quorum is a majority of the configured witnesses, not of those that answer: a minority decides
-nothing. A witness that abstains or does not vote is not counted as faulty; one that hears the
-suspected node vetoes.
+nothing. A witness that abstains or does not vote is not counted as faulty; one that receives the
+suspected node's heartbeats vetoes.
 """
 
 from collections.abc import Callable

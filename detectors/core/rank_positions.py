@@ -1,8 +1,8 @@
-"""Where the ranks of a job that stands are: by flight records, by stacks, and by NCCL's RAS.
+"""Locate the ranks of a stalled job from flight recorder dumps, stack traces and NCCL RAS.
 
-One look at a job shows little, because a job that evaluates or saves also has ranks that wait for
-others. So the ranks are asked twice. A job whose records differ the second time is working, and
-only records that are equal show where a device has stopped.
+A single sample shows little, because a job that evaluates or saves a checkpoint also has ranks that
+wait for others. So the ranks are queried twice. A job whose records differ the second time is
+working; only identical records show where a GPU has stopped.
 """
 
 from collections import defaultdict

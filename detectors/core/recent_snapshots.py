@@ -1,6 +1,6 @@
-"""The snapshots that were decided lately, so that a fault of every node does not order one each.
+"""Count recent snapshot orders, so that a fault on every node does not trigger one per node.
 
-Each order lists the job's ranks and goes to all its nodes. A new leader begins to count again.
+Each order lists the job's ranks and goes to all its nodes. A new leader starts counting from zero.
 """
 
 from collections import Counter, deque

@@ -1,4 +1,4 @@
-"""Turn a confirmed incident into actions, in their order; `policy` decides what is allowed.
+"""Turn a confirmed incident into ordered recovery actions; `policy` decides which are allowed.
 
 How a job restarts is decided in `restart_plans`, and when it needs another order in
 `job_controller`.

@@ -1,7 +1,7 @@
-"""Compare the ranks' figures of steps that went wrong with those of their replay.
+"""Compare per-rank metrics of anomalous steps with those of a rerun of the same steps.
 
-Another result shows a fault of the hardware only where the job is seen to be deterministic: all
-figures that the fault cannot have touched must be the same to the bit.
+A different result indicates a hardware fault only if the job is shown to be deterministic: all
+metrics that the fault cannot have affected must be bitwise identical.
 """
 
 import math

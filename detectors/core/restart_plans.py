@@ -1,7 +1,7 @@
 """Plan the next attempt of a job: its nodes, and the snapshot that it resumes from.
 
-A plan follows from what is known now, and making one changes nothing. So the job's controller can
-compare it with the last order at any time.
+A plan is derived from the current state, and making one has no side effects. So the job's
+controller can compare it with the last order at any time.
 """
 
 from collections.abc import Mapping, Sequence

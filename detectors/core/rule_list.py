@@ -1,4 +1,4 @@
-"""Pass signals, time and events to rules, in their order."""
+"""Dispatch signals, timer ticks and events to the detection rules, in order."""
 
 from collections.abc import Iterator, Sequence
 from math import inf

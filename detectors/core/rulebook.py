@@ -1,4 +1,4 @@
-"""The rules of a witness, what each is built from, and their order.
+"""Construct the detection rules of a witness, and define the order in which they run.
 
 A new rule is a subclass of `Rule` in `detectors.core.rules`, and one entry in the list below.
 """

@@ -1,7 +1,7 @@
-"""What the schedulers say of nodes, and of the jobs that do not train.
+"""The schedulers' latest reports on nodes, and on jobs that are not training.
 
-The deliverer reads each scheduler and keeps its newest answer in the ledger. An answer is a whole
-state, not a change, so one that is lost or repeated does no harm.
+The deliverer polls each scheduler and stores its newest report in the ledger. A report is a
+complete state, not a delta, so one that is lost or repeated does no harm.
 """
 
 from collections.abc import Iterable

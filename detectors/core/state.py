@@ -2,10 +2,10 @@
 
 The rules read it; it raises no suspicions itself.
 
-A GPU has three names, which `GpuIndex` joins: index, PCI address and UUID.
-A collector may know only one of them. Identity comes from configuration, from signals that carry
-two names at once, and from two collectors that report the same code on the same node at the same
-time. A lost GPU keeps the names it had.
+A GPU has three identifiers, which `GpuIndex` joins: index, PCI address and UUID.
+A collector may have only one of them. Identity comes from configuration, from signals that carry
+two identifiers at once, and from two collectors that report the same code on the same node at the
+same time. A lost GPU keeps the identifiers it had.
 """
 
 import re

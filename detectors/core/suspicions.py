@@ -1,4 +1,4 @@
-"""What one witness suspects now, and the votes that it casts on it."""
+"""The faults that one witness currently suspects, and the votes that it casts on them."""
 
 from collections.abc import Iterable
 from dataclasses import dataclass, field, replace

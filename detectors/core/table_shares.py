@@ -1,4 +1,4 @@
-"""Share bounded tables between nodes, so that names which one node invents displace no others."""
+"""Share bounded tables fairly, so that one node's bogus names cannot evict others' entries."""
 
 from collections import Counter
 from collections.abc import Hashable, Mapping

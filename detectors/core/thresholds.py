@@ -1,8 +1,9 @@
-"""How much evidence is enough: for a live witness (`LIVE`), and in a finished record (`HINDSIGHT`).
+"""Evidence thresholds for live monitoring (`LIVE`) and for recorded data (`HINDSIGHT`).
 
-A live witness can wait for more evidence, and its verdicts restart jobs. A log or a metrics page
-holds all that will ever be known, and the verdicts on it are only read. The rules are the same for
-both; every difference between them is a field here. What a site may set is in `[detection]`.
+A live witness can wait for more evidence, and its verdicts restart jobs. A log or a saved scrape
+holds all the evidence there will ever be, and verdicts on it trigger no action. The rules are the
+same for both; every difference between them is a field here. What a site may set is in
+`[detection]`.
 """
 
 from dataclasses import dataclass, replace

@@ -1,4 +1,4 @@
-"""Windows over time: arrivals of heartbeats per node, and running medians."""
+"""Sliding time windows: heartbeat arrivals per node, and running medians."""
 
 from array import array
 from bisect import bisect_left, insort

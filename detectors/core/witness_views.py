@@ -1,4 +1,4 @@
-"""What a witness sees of nodes and jobs, sent to the council once a second (`WitnessView`)."""
+"""Build the `WitnessView`: a summary of nodes and jobs, sent to the council each second."""
 
 from math import inf
 

@@ -1,1 +1,1 @@
-"""`outrider inspect`: what does this log, dump, page or trace say? One finding an incident."""
+"""`outrider inspect`: diagnose logs, dumps, scrapes and traces; one finding per incident."""

@@ -1,4 +1,4 @@
-"""The command `outrider inspect`: its options, and the order of reading, answering, printing."""
+"""The command `outrider inspect`: parse options, read and analyze the input, print the result."""
 
 import json
 from dataclasses import replace

@@ -1,4 +1,4 @@
-"""What the site knows about the files: the JSON object of `--context`, typed, with look-ups.
+"""Parse `--context`: a JSON object with the site's facts about the inspected files.
 
 Everything in it is optional. A look-up that finds nothing returns None.
 """

@@ -1,8 +1,9 @@
-"""Join the findings that several files give about one cause.
+"""Merge findings from several files that have the same cause.
 
-Files that are given together are taken to be of one time. A fault of a GPU, port or machine (kernel
-log, metrics) explains what a job's log reports of the same machine; it never explains a program's
-own error. Findings are looked up by their machine, so the time grows linearly with the machines.
+Files that are given together are assumed to cover the same period. A fault of a GPU, port or
+machine (kernel log, metrics) explains what a job's log reports of the same machine; it never
+explains a program's own error. Findings are looked up by their machine, so the time grows linearly
+with the machines.
 """
 
 from collections import defaultdict

@@ -1,4 +1,4 @@
-"""Tell machines apart whose kernel lines have no host: by prompts, file names and tags."""
+"""Assign kernel lines without a host name to machines, using shell prompts, file names and tags."""
 
 import re
 from bisect import bisect

@@ -1,4 +1,4 @@
-"""The kind `metrics`: Prometheus text of dcgm-exporter, node_exporter and Outrider's agent."""
+"""Analyze saved scrapes (kind `metrics`) of dcgm-exporter, node_exporter and Outrider's agent."""
 
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace

@@ -1,8 +1,8 @@
-"""Pages of metrics as the signals that agents on those machines would have sent.
+"""Convert saved scrapes into the signals that agents on those machines would have sent.
 
-The converter of `detectors.prometheus` makes them, as it does of a store's series. This module adds
-what only pages show: the ports of other machines, optical modules, PCIe devices, and which parts an
-exporter has left out of its own complete answer.
+The converter in `detectors.prometheus` does most of this, as it does for a store's series. This
+module adds what only scrapes show: the ports of other machines, optical modules, PCIe devices, and
+the parts that an exporter has omitted from an otherwise complete scrape.
 """
 
 import math

@@ -1,4 +1,4 @@
-"""Time series of metrics pages, by device and measure.
+"""Collect the samples of saved scrapes into time series, by device and measure.
 
 Only known measures are kept, with a limited number of points each. Signals are made of them by
 the converter of `detectors.prometheus`.

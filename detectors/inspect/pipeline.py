@@ -1,4 +1,4 @@
-"""Take opened files through the stages of `inspect`, which `docs/architecture.md` describes."""
+"""Run opened files through the stages of `inspect`, which `docs/architecture.md` describes."""
 
 from detectors.inspect.answer import Answer, Batch, JobOutcome, Verdict
 from detectors.inspect.bugs import analyze_despite_bugs

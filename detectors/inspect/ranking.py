@@ -1,4 +1,4 @@
-"""Drop, lower and order findings. Each change is reported with its reason, for `--verbose`."""
+"""Drop, downgrade and sort findings. Each change is reported with its reason, for `--verbose`."""
 
 from collections.abc import Callable, Iterable
 from dataclasses import replace

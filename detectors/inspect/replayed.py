@@ -1,8 +1,8 @@
-"""Apply the detector's own rules to the signals of a file, and return findings.
+"""Replay the signals of a file through the live detection rules, and return findings.
 
-The signals of a log or page pass through the same engine and council as a live witness's. The only
-difference is hindsight: the record is finished, so no second layer of evidence is awaited. What
-only a finished record can show (an incident that healed before its end) is added here; whether
+The signals of a log or scrape pass through the same engine and council as those of a live witness.
+The only difference is that the data is complete, so no second layer of evidence is awaited. What
+only complete data can show (an incident that recovered before the end) is added here; whether
 something is a fault is decided in `detectors.core.rules` alone.
 """
 

@@ -1,4 +1,4 @@
-"""Decide what can be said about files of one incident, also where no rule has found a fault."""
+"""Reach the overall verdict on the files of one incident, even if no rule has found a fault."""
 
 from collections.abc import Sequence
 from dataclasses import replace

@@ -1,7 +1,7 @@
 """Combine the answers of all targets of one action into its result.
 
-A scheduler's answer says what became of the job or node, and a webhook receiver's only that the
-order arrived. So a scheduler decides the outcome. The errors of all targets are kept.
+A scheduler's answer reports what happened to the job or node, and a webhook receiver's only that
+the order arrived. So a scheduler decides the outcome. The errors of all targets are kept.
 """
 
 from collections.abc import Sequence

@@ -1,4 +1,4 @@
-"""The ledger of several machines: a log in etcd that every process applies to its own replica.
+"""The distributed ledger: a log in etcd that every process applies to its own replica.
 
 What must be decided once goes through the log (see `etcd_replica`): etcd orders the entries, a
 comparison with the leader's lease keeps a former leader out, and each replica checks a commit's

@@ -1,9 +1,9 @@
-"""Signatures on what the ledger stores in etcd, so that write access to etcd orders nothing.
+"""Sign the ledger's values in etcd, so that write access to etcd cannot trigger actions.
 
 Signing outbox rows alone would not do: forged votes, jobs or approvals would make the leader order
 an action in good faith. So every entry of the log, every vote and the base are signed. A signature
-covers the key and the revision that its writer knew, so a value cannot be moved to another key, or
-written again much later.
+covers the key and the revision that its writer had seen, so a value cannot be moved to another key,
+or written again much later.
 """
 
 import hmac

@@ -1,4 +1,4 @@
-"""What the ledger stores of an incident: made from the council's changes, read by every view.
+"""The stored record of an incident: built from the council's changes, read by every view.
 
 Status, console, metrics and webhooks show this record. Its state is always the council's.
 

@@ -1,14 +1,14 @@
-"""The ledger of one machine: a SQLite file in WAL mode, with one transaction for each write.
+"""The single-machine ledger: a SQLite file in WAL mode, with one transaction for each write.
 
 `synchronous` is FULL for what must survive a power cut (verdicts, fence, claims, outbox, a new
 leader's term, operator commands) and NORMAL for votes, renewals and probes, which expire in
 seconds. `PRAGMA data_version` is read each `poll_seconds` to notice commits.
 
 Writes and most reads run in threads. What is read after every commit is read in the event loop: it
-takes microseconds, a tenth of the way through a thread, and in WAL mode it waits for no writer.
+takes microseconds, a tenth of the cost of using a thread, and in WAL mode it waits for no writer.
 
-The ledger is another one if its file, write-ahead log or shared memory is another file, or if a
-backup was restored into it. SQLite's backup interface raises `PRAGMA schema_version` for that.
+The ledger counts as replaced if its file, write-ahead log or shared memory is a different file, or
+if a backup was restored into it. SQLite's backup interface raises `PRAGMA schema_version` for that.
 """
 
 import asyncio

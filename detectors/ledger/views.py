@@ -1,4 +1,4 @@
-"""Incidents, status and audit as their readers see them: pages, terminal output, console.
+"""Typed views of incidents, status and audit entries for notifications, terminal and console.
 
 The ledger and the witness's API return JSON, also of earlier versions; `read_view` decodes it once.
 Fields that are missing or malformed have their default.

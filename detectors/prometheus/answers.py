@@ -1,4 +1,4 @@
-"""Answers of Prometheus's HTTP API, from a server or a file.
+"""Decode responses of Prometheus's HTTP API, from a server or a file.
 
 Source: Prometheus, `docs/querying/api.md`.
 """

@@ -1,4 +1,4 @@
-"""What a series measures, by the parsers of the exporters' pages, and how it is read."""
+"""Map a Prometheus series to the measure and part that it describes, using the scrape parsers."""
 
 from enum import Enum, auto
 from fnmatch import fnmatchcase

@@ -1,4 +1,4 @@
-"""What the exporters of a node show, and what they do not."""
+"""Report which measures the exporters of a node provide, and which are missing."""
 
 from collections.abc import Collection, Iterator, Sequence
 from itertools import pairwise

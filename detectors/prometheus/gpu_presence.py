@@ -1,4 +1,4 @@
-"""Which GPUs of a node an exporter has series of.
+"""Track which GPUs of a node are present in an exporter's series.
 
 The samples of one scrape need not share a time: behind Thanos each series follows a replica of its
 own. So samples are counted in rounds, and a round ends when one of its GPUs has another sample.

@@ -1,4 +1,4 @@
-"""The series of a node's GPUs from one exporter, as the signals that an agent would have sent."""
+"""Convert an exporter's GPU series for one node into the signals that an agent would have sent."""
 
 from collections.abc import Iterator
 from dataclasses import dataclass, field

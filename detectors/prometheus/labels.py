@@ -1,4 +1,4 @@
-"""The labels that say where a series comes from, in any letter case, and PromQL that selects them.
+"""Find the labels that identify a series' source, ignoring case, and build PromQL selectors.
 
 Azure's managed Prometheus ignores case in queries and does not promise it in answers, and
 dcgm-exporter has renamed `Hostname` to `hostname`. So names are compared in lower case, and queries

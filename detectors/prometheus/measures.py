@@ -1,4 +1,4 @@
-"""Which signal each measure of an exporter becomes, for saved pages and for a store's series."""
+"""Map each measure of an exporter to a signal, for saved scrapes and for a store's series."""
 
 from typing import Final
 

@@ -1,6 +1,6 @@
 """Find samples of several machines under one node's name, and the label that tells them apart.
 
-A machine has one GPU in each place, one boot time and one name. Two values that take turns are two
+A machine has one GPU in each slot, one boot time and one name. Two values that alternate are two
 machines; one value that follows another is a repair or a boot.
 """
 

@@ -1,4 +1,4 @@
-"""Which node the series of a scrape target belong to, from all the evidence in a store.
+"""Resolve which node the series of a scrape target belong to, from all the evidence in a store.
 
 Every label can be wrong. An exporter in a container reports the container's name, an image gives
 all machines one name, and addresses are reused. So each source of series offers several names, and

@@ -1,8 +1,9 @@
-"""The series of one node, piece after piece, as the signals that its agent would have sent.
+"""Convert one node's series, chunk by chunk, into the signals that its agent would have sent.
 
-This is the one converter for pages of metrics, saved answers, a store's past and live watching.
-Nothing is judged here. A state is reported when it changes, a counter when it grows. Pieces may
-overlap or lie weeks apart: what each series last showed is kept, so nothing is reported twice.
+This is the only converter for saved scrapes, saved query responses, history analysis and live
+monitoring. It detects no faults. A state is reported when it changes, a counter when it grows.
+Chunks may overlap or lie weeks apart: the last value of each series is kept, so nothing is reported
+twice.
 """
 
 import math

@@ -1,8 +1,8 @@
-"""Queries that let the store say where and when something happened; only that is read in full.
+"""Screening queries: PromQL that finds the nodes and hours whose raw samples are worth reading.
 
 A month of 1,250 nodes has tens of billions of samples, nearly all of them unchanged. A screen
-judges nothing. It marks each change of a state or of a counter that rests on a healthy machine, and
-growth of the other counters from a floor that lies below what the rules ask for.
+detects no faults. It flags each change of a state, or of a counter that is constant on a healthy
+machine, and growth of the other counters above a floor that lies below the rules' thresholds.
 """
 
 from collections.abc import Collection, Iterator, Sequence

@@ -1,4 +1,4 @@
-"""What a store has: the metrics that the rules know, its labels, and the machines behind them."""
+"""Discover what a store contains: the metrics that the rules use, its labels, and its machines."""
 
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field

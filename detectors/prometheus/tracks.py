@@ -1,4 +1,4 @@
-"""The samples of one channel, piece after piece, and how a counter grew between them."""
+"""Track the samples of one channel across query chunks, and compute the growth of counters."""
 
 import math
 from bisect import bisect_right

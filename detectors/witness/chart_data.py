@@ -1,4 +1,4 @@
-"""Bounded series for the console's charts: ranks' work and costs, gauges and error counts."""
+"""Bounded series for the console's charts: ranks' compute time and costs, gauges, errors."""
 
 import math
 from array import array

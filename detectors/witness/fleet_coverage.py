@@ -1,4 +1,4 @@
-"""The coverage of a witness's fleet, from heartbeats, agents' reports and the metrics store."""
+"""Compute the monitoring coverage of the fleet from heartbeats, agents and the metrics store."""
 
 from collections.abc import Callable, Container
 from typing import Final

@@ -1,4 +1,4 @@
-"""Gives a running witness the changes of `[fleet]` in its configuration file."""
+"""Apply changes of `[fleet]` in the configuration file to a running witness."""
 
 import asyncio
 from collections.abc import Callable

@@ -1,4 +1,4 @@
-"""Decode batches of signals, and the description of a large job only once.
+"""Decode batches of signals, caching the description of a large job so that it is decoded once.
 
 Several launchers of a job send the same description; those of earlier releases all do. It is
 recognized by its bytes, and all its signals share one `Slots`, which later steps compare by

@@ -1,6 +1,6 @@
 """Assemble job membership from per-node agent reports.
 
-Under torchrun, and in Kubernetes, a rank's environment says how many ranks there are and which are
+Under torchrun, and in Kubernetes, a rank's environment gives how many ranks there are and which are
 on this node, but not where the others are. Once every rank was reported by some node, the job is
 known.
 """

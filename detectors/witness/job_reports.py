@@ -1,4 +1,4 @@
-"""What each node last said of a job, with totals, so that no question reads all reports.
+"""Each node's latest report on a job, with running totals so that no query scans all reports.
 
 When a large job is submitted again, hundreds of new nodes ask whether the former ones vouch for
 them. No I/O.

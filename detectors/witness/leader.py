@@ -1,9 +1,9 @@
 """The leader: runs the council on all witnesses' votes and commits what it decides.
 
 Every witness runs this, and the one with the lease leads. The council's state is written with each
-commit, in the same transaction, so the next leader continues from what is durable. After any doubt
-(lease lost, conflict, ledger unreachable during a commit) this leader drops its council and starts
-again from the ledger.
+commit, in the same transaction, so the next leader continues from what is durable. After any
+uncertain outcome (lease lost, conflict, ledger unreachable during a commit) this leader drops its
+council and starts again from the ledger.
 """
 
 import asyncio

@@ -1,4 +1,4 @@
-"""Collects what one turn of the leader means for the ledger, to be written in one transaction."""
+"""Collect the ledger writes of one iteration of the leader, to commit them in one transaction."""
 
 from collections.abc import Mapping
 

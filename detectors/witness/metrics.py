@@ -1,4 +1,4 @@
-"""The witness's `/metrics` page, and the leader's numbers on it."""
+"""The witness's `/metrics` endpoint, including the leader's metrics."""
 
 import heapq
 from bisect import bisect_left

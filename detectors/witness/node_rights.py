@@ -1,17 +1,17 @@
 """Limits what a node's agent may report: its own node, and jobs that have ranks on it.
 
-An agent with a credential of its own may be in the hands of an attacker. So what it says of other
-nodes counts only where they agree:
+An agent with a credential of its own may be in the hands of an attacker. So what it reports about
+other nodes counts only where they agree:
 
 - A signal about a rank counts if the job's known members have that rank on the node. While members
   are changing it waits. What a node reads of ranks elsewhere, in a log that all ranks share, counts
   as a report about the job, not about those ranks.
-- A node joins a known job only if a member says so, if a restart gave it a slot, or if the job no
-  longer runs where it was. Where members know only their own ranks, it may fill a vacant rank.
+- A node joins a known job only if a member confirms it, if a restart gave it a slot, or if the job
+  no longer runs where it was. Where members report only their own ranks, it may fill a vacant rank.
 - A description that places ranks on other nodes waits until those nodes report the job, too.
 
-An honest agent passes on what its users say, and cannot know whose a job on other nodes is. So a
-node on which another user has a job's name neither joins that job, nor describes one with its
+An honest agent passes on what its users report, and cannot determine who owns a job on other nodes.
+So a node on which another user has a job's name neither joins that job, nor describes one with its
 nodes. Only this rule also holds for agents with the token that all nodes share.
 
 No I/O; time is an argument.

@@ -1,4 +1,4 @@
-"""Operator commands as entries of the ledger, and what the leader makes of them."""
+"""Store operator commands in the ledger, and convert them into events for the leader."""
 
 from dataclasses import dataclass, replace
 from typing import Any, Final, cast

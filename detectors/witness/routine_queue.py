@@ -1,7 +1,7 @@
-"""Judge faults at once, and steps and readings as far as there is time.
+"""Process fault signals at once, and shed routine signals (steps, readings) under overload.
 
-Routine signals may take half of a witness's time. Beyond that they wait, and one that waits gives
-way to the next of the same rank, GPU or port: it is shed. So the queue has one entry for each,
+Routine signals may take half of a witness's time. Beyond that they are queued, and a queued signal
+is replaced by the next one of the same rank, GPU or port. So the queue has one entry for each,
 however long an overload lasts. Nothing is refused, because agents would send it again.
 
 Two things never wait: the first report of a job's next step, without which the job would seem to

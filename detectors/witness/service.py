@@ -1,4 +1,4 @@
-"""One witness: sockets, clock and ledger around the pure core, in one event loop and one thread.
+"""The witness process: connects the core to sockets, clock and ledger in one event loop thread.
 
 After a stall the order matters: first all waiting datagrams are read, then the engine learns how
 long this process was stalled, and only then may it check time-outs.

@@ -6,7 +6,7 @@ ends the wait when the signs stop. So a snapshot costs the ledger two writes how
 and a restart stays held back while no witness leads. Every witness notes the signs, because it may
 be the next leader.
 
-A restart needs no disk if all ranks say that their copies in memory suffice, and it replaces no
+A restart needs no disk if all ranks report that their copies in memory suffice, and it replaces no
 node, or one node by a spare of the job's allocation that can get the state from another node.
 """
 

@@ -1,4 +1,4 @@
-"""Webhooks for the outbox and orders for agents, made from incidents and actions."""
+"""Build webhook bodies for the outbox, and orders for agents, from incidents and actions."""
 
 import json
 from typing import Final

@@ -1,4 +1,4 @@
-"""The interface of a rule: the signals that it reads, its deadline, and events of other rules.
+"""The base class of detection rules: signal handlers, a deadline, and events from other rules.
 
 A rule overrides what concerns it; every method does nothing by default. `detectors.core.rulebook`
 lists the rules in their order.

@@ -1,4 +1,4 @@
-"""Witnesses that another witness finds down: `monitor.witness_lost`."""
+"""Raise `monitor.witness_lost` when one witness finds that another is down."""
 
 from collections.abc import Mapping
 

@@ -1,4 +1,4 @@
-"""A store of metrics that stands in for agents, and cannot be read: `monitor.blind`."""
+"""Raise `monitor.blind` when the metrics store used for nodes without agents cannot be read."""
 
 from collections.abc import Mapping
 

@@ -1,4 +1,4 @@
-"""Errors on the PCIe bus: which device they concern, and when corrected ones are too many.
+"""Attribute PCIe errors to a device, and detect excessive rates of corrected errors.
 
 A port reports its own errors and those of its link, which affect the devices below it: a fatal
 error of the port above a GPU is a fault of the GPU's path, not of a network device.

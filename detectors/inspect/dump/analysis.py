@@ -1,4 +1,4 @@
-"""Analysis of dumps: flight records, stack dumps and answers of NCCL RAS, each kind as a whole."""
+"""Analyze flight records, stack dumps and NCCL RAS output, all dumps of one kind together."""
 
 import json
 import re

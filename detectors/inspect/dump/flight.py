@@ -1,8 +1,8 @@
-"""Analysis of flight records of several ranks: who holds up the collectives.
+"""Analyze the flight recorder dumps of several ranks to find the rank that blocks a collective.
 
-Which rank all others wait for is found by the detector's core; this module reads the dumps for it
-as an agent does, and explains the answer. A rank without a dump is missing *data*; only if every
-chain ends there is it a suspect.
+`detectors.core` finds the rank that all others wait for; this module reads the dumps for it as an
+agent does, and explains the result. A rank without a dump is missing *data*; it is a suspect only
+if every wait chain ends there.
 """
 
 from collections import Counter

@@ -1,4 +1,4 @@
-"""Analysis of stack dumps: which ranks do something else than those that wait for them."""
+"""Analyze stack dumps to find the ranks whose stacks differ from those of the waiting ranks."""
 
 import re
 from collections import Counter, defaultdict

@@ -1,1 +1,1 @@
-"""A site's past: the incidents in weeks of series, and the jobs that they hit."""
+"""Find past incidents in weeks of Prometheus data, and the jobs that they affected."""

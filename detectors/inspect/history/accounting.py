@@ -1,4 +1,4 @@
-"""Slurm's accounting: the jobs that `sacct` lists. Source: sacct(1)."""
+"""Read past jobs from Slurm's accounting (`sacct`). Source: sacct(1)."""
 
 import os
 import re

@@ -1,8 +1,8 @@
-"""Replay weeks of one node's signals through the rules, as one record for each episode.
+"""Replay weeks of one node's signals through the rules, split into independent episodes.
 
-In a finished record a fault of one part is one incident, however often it returns, and no operator
-releases a node. So the record ends when the node boots or has been quiet for an hour, and a new one
-begins. A fault that goes on across that end is joined again.
+In recorded data, a fault of one part is one incident however often it recurs, and no operator
+releases a node. So an episode ends when the node boots or has been quiet for an hour, and a new one
+begins. A fault that continues across that boundary is merged again.
 """
 
 from collections.abc import Iterable

@@ -1,4 +1,4 @@
-"""The kind `query_range`: saved answers of Prometheus's HTTP API. Every sample is replayed."""
+"""Analyze saved responses of Prometheus's HTTP API (kind `query_range`); replay every sample."""
 
 from bisect import bisect_right
 from collections import Counter

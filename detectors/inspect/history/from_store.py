@@ -1,6 +1,7 @@
-"""Read a store's past in two passes: screens for all nodes, then the samples of the marked hours.
+"""Read the history in a Prometheus-compatible store in two passes.
 
-What cannot be read is named in the result.
+Screening queries over all nodes select hours of interest; then the raw samples of those hours are
+read. Whatever cannot be read is listed in the result.
 """
 
 import math

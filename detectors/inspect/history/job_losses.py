@@ -1,4 +1,4 @@
-"""Which jobs the incidents hit, which failures they do not explain, and the GPU-hours at stake."""
+"""Match past incidents to jobs: affected jobs, unexplained failures and GPU-hours lost."""
 
 from collections.abc import Iterable
 from dataclasses import dataclass, field

@@ -1,4 +1,4 @@
-"""The options of `outrider inspect` for a site's past."""
+"""The options of `outrider inspect` for analyzing a site's metrics history."""
 
 from collections.abc import Callable
 from dataclasses import dataclass, fields

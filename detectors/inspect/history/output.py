@@ -1,4 +1,4 @@
-"""A history as text for a terminal, and as lines of JSON."""
+"""Format the result of a history analysis as terminal text or JSON lines."""
 
 import json
 from collections import Counter

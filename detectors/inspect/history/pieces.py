@@ -1,4 +1,4 @@
-"""Ask a store for a long time in pieces that it can answer, and for a few things at once."""
+"""Split a long query range into chunks that the store can answer, with limited concurrency."""
 
 import asyncio
 import time

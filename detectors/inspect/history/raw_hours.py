@@ -1,4 +1,7 @@
-"""Compare the raw samples of some hours with what the screens saw: an empty answer is no health."""
+"""Cross-check the screening queries against the raw samples of some hours.
+
+An empty query result does not prove that a node was healthy.
+"""
 
 from collections.abc import Iterator
 from dataclasses import dataclass, field

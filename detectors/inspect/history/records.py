@@ -1,4 +1,4 @@
-"""What was found in a site's past, and what could not be seen of it."""
+"""Result types of a history analysis: the incidents found, and the gaps in the data."""
 
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field, replace

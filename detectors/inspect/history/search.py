@@ -1,8 +1,9 @@
-"""The first pass over a store's past: the screens find the hours whose samples must be read.
+"""The first pass of a history analysis: run screening queries to select the hours to read.
 
 Each operator of a query costs Prometheus as much for each series and step as decoding about 50
-samples. So a screen with an outline is first asked for one number in six hours, and for each hour
-only where those numbers move. Hour n ends at the Unix time n * 3600, period n at n * 21600.
+samples. So a screening query that has a coarse form (its outline) is first evaluated once per six
+hours, and hourly only where those values change. Hour n ends at the Unix time n * 3600, period n at
+n * 21600.
 """
 
 import asyncio

@@ -1,4 +1,4 @@
-"""`outrider inspect` on a site's past: read a store or saved answers, add the jobs, print both."""
+"""Run a history analysis: read a store or saved responses, match jobs, and print the result."""
 
 import asyncio
 import sys

@@ -1,1 +1,1 @@
-"""The first stage of `inspect`: open files, folders and archives, and tell their kinds."""
+"""The first stage of `inspect`: open files, folders and archives, and detect their kinds."""

@@ -1,4 +1,4 @@
-"""Lines of another kind in a file: a job's output after `dmesg`, a log after a page of metrics."""
+"""Handle files that mix input kinds: a job's output after `dmesg`, a log after a scrape."""
 
 import io
 import re

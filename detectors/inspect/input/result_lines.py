@@ -1,6 +1,6 @@
-"""What the last lines of a log show of a run whose script prints its results in a form of its own.
+"""Recognize result lines that a training script prints in a custom format at the end of a log.
 
-Their figures are not judged. They show that a training went on, or that it came to an end.
+Their values are not evaluated. They only show that training continued, or that it finished.
 """
 
 import re

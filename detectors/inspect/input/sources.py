@@ -1,4 +1,4 @@
-"""Inputs of `inspect`: a file or standard input, packed or not, read in bounded memory."""
+"""Inputs of `inspect`: a file or standard input, compressed or not, read in bounded memory."""
 
 import bz2
 import codecs

@@ -1,4 +1,4 @@
-"""Temporary storage for inputs that are no files of their own: members of archives, attempts."""
+"""Temporary storage for inputs that are parts of a file: archive members and single attempts."""
 
 import io
 from collections.abc import Iterable

@@ -1,6 +1,6 @@
-"""Find lines that report a failure in words that no rule and no entry knows.
+"""Find log lines that look like failures but match no rule and no catalogue entry.
 
-They name no fault. They keep a log from being called healthy, and are quoted for a reader.
+They identify no fault. They prevent a healthy verdict, and are quoted for the reader.
 """
 
 from collections.abc import Iterator

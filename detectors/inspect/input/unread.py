@@ -1,4 +1,4 @@
-"""Serious lines that could not be read: each answer mentions them."""
+"""Track serious-looking lines that could not be parsed, so that every result mentions them."""
 
 import re
 from collections.abc import Sequence

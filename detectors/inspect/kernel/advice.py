@@ -1,4 +1,4 @@
-"""Add causes and repairs to the findings for which a rule knows only a class."""
+"""Add likely causes and repair advice to findings for which a rule gives only a fault class."""
 
 from collections.abc import Sequence
 from dataclasses import replace

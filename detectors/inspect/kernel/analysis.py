@@ -1,4 +1,4 @@
-"""The kind `kmsg`: kernel ring buffer or journal text, of one machine or of many."""
+"""Analyze kernel logs (kind `kmsg`): ring buffer or journal text, of one machine or of many."""
 
 from collections import Counter
 from collections.abc import Sequence

@@ -1,6 +1,6 @@
-"""Tell the faults of a machine's present boot from those of earlier ones.
+"""Separate the faults of a machine's current boot from those of earlier boots.
 
-The rules see all boots, because a boot heals some faults and not others.
+The rules see all boots, because a reboot clears some faults and not others.
 """
 
 from collections.abc import Sequence

@@ -1,4 +1,4 @@
-"""Kernel lines that other logs and dumps contain, as an input for the analysis of kernel logs."""
+"""Extract kernel lines embedded in other logs and dumps, for the kernel log analysis."""
 
 from dataclasses import replace
 from typing import Final

@@ -1,4 +1,4 @@
-"""Join what the driver and the tools say about the GPUs of one machine, in any order of lines."""
+"""Merge driver and tool findings about the GPUs of one machine, whatever the order of lines."""
 
 from collections.abc import Sequence
 from dataclasses import replace

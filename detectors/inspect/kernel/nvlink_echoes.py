@@ -1,7 +1,7 @@
-"""Join the echoes of one failed NVLink across the kernel logs of several machines.
+"""Merge the secondary errors that one failed NVLink causes in several machines' kernel logs.
 
-Live, `GpuXidRule` does this within a rack. A log's machines are replayed one by one, because each
-has its own clock; here the stamps of the log's collector are compared.
+In live monitoring, `GpuXidRule` does this within a rack. A log's machines are replayed one by one,
+because each has its own clock; here the timestamps of the log's collector are compared.
 """
 
 import re

@@ -1,7 +1,7 @@
-"""Judge the Xids of a file that a live witness only watches.
+"""Evaluate Xids in a log file on which live monitoring would wait for more evidence.
 
-A witness sees whether a job ends and whether the GPU repeats the error. A file does not show that,
-so such an Xid is no sign of health, and the answer names each cause that it can have.
+A witness sees whether a job exits and whether the GPU repeats the error. A file does not show that,
+so such an Xid prevents a healthy verdict, and the result lists each possible cause.
 
 Source: scope, action and notes of NVIDIA's Xid catalog, as collected in `xids.jsonl`.
 """

@@ -1,7 +1,7 @@
-"""Find the kernel's lines that report trouble in words that no rule and no entry knows.
+"""Find kernel lines that look like errors but match no rule and no catalogue entry.
 
-They name no fault. They keep a log from being called healthy, and are quoted for a reader.
-All patterns are for lines in lower case.
+They identify no fault. They prevent a healthy verdict, and are quoted for the reader. All patterns
+expect lines in lower case.
 """
 
 import re

@@ -1,7 +1,7 @@
-"""Judge the kernel's reports in a file that a live witness only watches.
+"""Evaluate kernel warnings in a log file on which live monitoring would wait for more evidence.
 
-A witness sees whether a job ends and whether the report returns. A file does not show that, so such
-a report is no sign of health.
+A witness sees whether a job exits and whether the warning recurs. A file does not show that, so
+such a warning prevents a healthy verdict.
 """
 
 from collections.abc import Sequence

@@ -1,7 +1,7 @@
 """Remove host names, addresses, users, paths and secrets from the lines of a log.
 
-Names that the log's prefixes show are removed wherever they occur. All else goes by its form, and
-in doubt a word is removed.
+Names that the log's prefixes show are removed wherever they occur. Everything else is matched by
+pattern, and ambiguous words are removed.
 """
 
 import re

@@ -1,4 +1,4 @@
-"""A short excerpt of an answer for a bug report, without names, paths and secrets."""
+"""A short excerpt of a result for a bug report, without names, paths and secrets."""
 
 import re
 from collections.abc import Iterator

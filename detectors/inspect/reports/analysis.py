@@ -1,4 +1,4 @@
-"""The kind `report`: the output of `nvidia-smi -q`, `dcgmi diag -j`, `sinfo` and other tools."""
+"""Analyze tool output (kind `report`): `nvidia-smi -q`, `dcgmi diag -j`, `sinfo` and others."""
 
 import re
 from collections.abc import Iterable, Sequence

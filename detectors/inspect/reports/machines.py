@@ -1,4 +1,4 @@
-"""Tell the machines of reports apart: by the prompts above them, or else by their files."""
+"""Assign tool reports to machines, by the shell prompts above them or else by their files."""
 
 from collections.abc import Sequence
 from itertools import pairwise

@@ -1,4 +1,4 @@
-"""Take the logs of one attempt through the stages: parse, find causes, rank, work back."""
+"""Run the logs of one attempt through the stages: parse, find causes, rank, trace back."""
 
 from collections.abc import Sequence
 from dataclasses import replace

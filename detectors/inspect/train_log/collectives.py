@@ -1,8 +1,8 @@
-"""Analysis of collectives that timed out: which rank held them up, and why.
+"""Analyze collectives that timed out: which rank blocked them, and why.
 
-Ranks that print a time-out waited; the one that never came is the odd one. Who that is, by the
-numbers that the watchdogs print, is found by the detector's core. What a desync report or a rank's
-own lines say is text that only a log has.
+Ranks that log a time-out were waiting; the suspect is the rank that never joined. `detectors.core`
+identifies it from the sequence numbers that the watchdogs print. Desync reports and a rank's own
+lines exist only in logs, so they are evaluated here.
 """
 
 import re

@@ -1,10 +1,10 @@
-"""Find the cause of one episode of trouble: one finding, however many ranks report it.
+"""Find the cause of one failure episode in a log: one finding, however many ranks report it.
 
-The questions are, in this order: was the stop asked for; did the job survive it; does the kernel
-explain it; does a rank name a cause; did a collective wait for one rank; did the transport break.
+The checks are, in this order: was the stop requested; did the job survive it; does the kernel log
+explain it; does a rank report a cause; did a collective wait for one rank; did the transport fail.
 
-The chain of causes in a log has no live counterpart: live, the same facts arrive as signals with
-their own times.
+This ordering has no counterpart in live monitoring, where the same facts arrive as timestamped
+signals.
 """
 
 import re

@@ -1,7 +1,7 @@
-"""Whether a log's evaluations show that a rise of the training loss has left the model as good.
+"""Use evaluation results to check whether a rise of the training loss has harmed the model.
 
 A curriculum, stronger augmentation or a growing weight of a penalty raise the training loss alone.
-A divergence spoils the weights, so it raises the loss of an evaluation too.
+A divergence corrupts the weights, so it raises the loss of an evaluation too.
 """
 
 import math

@@ -1,7 +1,7 @@
-"""Tell from a traceback in which feature of a training an unknown exception was raised.
+"""Infer from a traceback which training feature raised an unrecognized exception.
 
-The frames show only where it happened. So each step says how to check or avoid that feature, and
-none changes the class of the finding.
+The frames show only where it happened. So the advice describes how to check or avoid that feature,
+and never changes the fault class of the finding.
 """
 
 import re

@@ -1,10 +1,10 @@
-"""Apply the detector's own rules to the step lines of a training log.
+"""Apply the live detection rules to the per-step metrics in a training log.
 
-They report loss, gradient norm, learning rate and step time.
+Step lines report loss, gradient norm, learning rate and step time.
 
-Each file's step lines pass through an engine of the detector as `step` signals. No council is
-asked: all that it could say of one job with one witness is what the witness says. Nothing is kept
-but small windows, so a log may have any length.
+Each file's step lines pass through an engine as `step` signals. No council is used: with one job
+and one witness it would only repeat the witness's votes. Only small windows are kept, so a log may
+have any length.
 """
 
 import math

@@ -1,6 +1,6 @@
-"""Work back from the first process that died, where a finding says only that it did.
+"""Add details about the first process that died to a finding that reports only its exit.
 
-Its last error-like lines and its stack are shown whether or not the catalogue knows them, so that
+Its last error-like lines and its stack are shown whether or not they match the catalogue, so that
 the entry for a consequence never hides an unknown cause.
 """
 

@@ -1,4 +1,4 @@
-"""Say where an exception was raised, and what its frames and its message suggest."""
+"""Report where an exception was raised, with advice based on its frames and its message."""
 
 import re
 from collections.abc import Sequence

@@ -1,6 +1,6 @@
 """The stage `split` for training logs: sort files into jobs, and their lines into attempts.
 
-Files are of one job unless something contradicts that: they have different job ids, the same
+Files belong to one job unless something contradicts that: they have different job ids, the same
 process dies in two of them, or they were written on different days. Then they are divided by job
 id, by folder and by name, until no contradiction is left.
 """

@@ -1,4 +1,4 @@
-"""Find an exception that need not follow from the first one of a log.
+"""Find a later exception in a log that may be independent of the first one.
 
 Programs print exceptions that they have caught, and `nohup` appends one run to another.
 """

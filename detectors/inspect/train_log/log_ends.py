@@ -1,4 +1,4 @@
-"""Judge the last lines of a log in which no rank and no launcher says why the job ended."""
+"""Evaluate the last lines of a log in which no rank or launcher reports why the job ended."""
 
 import re
 from itertools import islice

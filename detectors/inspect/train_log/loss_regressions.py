@@ -1,7 +1,8 @@
-"""Judge the suspicions about a loss by how its run has ended, and by what the run has kept.
+"""Re-evaluate suspected loss regressions by how the run ended and how much progress it kept.
 
-While a run goes on, nobody knows how far a rise will go. At its end that is known. A small one may
-come from a change of schedule, data or augmentation, or from worse weights: an evaluation tells.
+During a run it is unknown how far the loss will rise; at its end that is known. A small rise may
+come from a change of schedule, data or augmentation, or from worse weights: an evaluation
+distinguishes the two.
 """
 
 import math

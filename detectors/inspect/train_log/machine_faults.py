@@ -1,4 +1,4 @@
-"""Find the faults of machines in a job's log: the kernel's lines, and the reports of tools."""
+"""Find hardware and host faults in a job's log, from embedded kernel lines and tool reports."""
 
 import re
 from collections import defaultdict

@@ -1,4 +1,4 @@
-"""Tell the machines of a job's log apart where only prompts, titles or sentences name them."""
+"""Assign log lines to machines that are named only in shell prompts, headings or free text."""
 
 from typing import Final
 

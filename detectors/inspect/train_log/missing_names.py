@@ -1,4 +1,4 @@
-"""Name the two sides of an import or a call that do not fit, from an exception and its frames."""
+"""Identify the two incompatible sides of a failed import or call, from the traceback."""
 
 import re
 import sys

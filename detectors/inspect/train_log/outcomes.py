@@ -1,4 +1,4 @@
-"""Judge a job by its newest attempt, and add what the earlier attempts died of."""
+"""Derive a job's outcome from its newest attempt, and add why earlier attempts failed."""
 
 from collections.abc import Sequence
 from dataclasses import replace

@@ -1,4 +1,4 @@
-"""Tell a job that was asked to stop from one that failed."""
+"""Distinguish a job that was asked to stop from one that failed."""
 
 import re
 from typing import Final

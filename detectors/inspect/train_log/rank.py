@@ -1,4 +1,4 @@
-"""The stage `rank`: decide which candidates of one attempt are incidents."""
+"""The ranking stage: decide which candidate findings of one attempt are incidents."""
 
 from dataclasses import replace
 from typing import Final

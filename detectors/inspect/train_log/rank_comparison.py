@@ -1,4 +1,4 @@
-"""Compare how the ranks have failed: all alike, one differently, or one without a word."""
+"""Compare how the ranks failed: all in the same way, one differently, or one without output."""
 
 from collections import defaultdict
 from collections.abc import Sequence, Set

@@ -1,10 +1,10 @@
-"""Read training logs into records, split into episodes of trouble.
+"""Parse training logs into records, grouped into failure episodes.
 
 Between two episodes the job made progress.
 
-Several files are merged by their stamps; the kernel's own lines are kept apart. Memory is bounded:
-an episode keeps a limited number of records of each kind, a log a limited number of episodes; the
-rest is counted.
+Several files are merged by their timestamps; the kernel's own lines are kept apart. Memory is
+bounded: an episode keeps a limited number of records of each kind, a log a limited number of
+episodes; the rest is counted.
 """
 
 import re

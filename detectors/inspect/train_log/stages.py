@@ -1,7 +1,7 @@
-"""Tell the jump of a loss at the start of another stage, task or fold from a divergence.
+"""Distinguish a loss jump at the start of a new stage, task or fold from a divergence.
 
-Losses of different data or objectives cannot be compared. But a new stage may also spoil a run, so
-its jump is a spike until the loss falls again.
+Losses of different data or objectives cannot be compared. But a new stage may also damage a run, so
+its jump counts as a spike until the loss falls again.
 """
 
 import math

@@ -1,4 +1,4 @@
-"""Pass over the errors of exit handlers, destructors and loggers in a run that went on or ended."""
+"""Ignore errors from exit handlers, destructors and loggers if the run continued or finished."""
 
 from bisect import bisect_left
 from collections import Counter

@@ -1,4 +1,4 @@
-"""Explain the end of a job by a line that is no error by itself."""
+"""Explain the end of a job by one of its last log lines that is not an error by itself."""
 
 import re
 from dataclasses import replace

@@ -1,4 +1,4 @@
-"""Say what a record means for its job: whether it is trouble, and whether the job survived it."""
+"""Classify a log record: whether it indicates a failure, and whether the job survived it."""
 
 import re
 from typing import Final

@@ -1,9 +1,9 @@
-"""Answer the two requests of agents without the HTTP framework, which costs more than they do.
+"""A fast path for the agents' two requests that avoids the overhead of the HTTP framework.
 
-This is not an HTTP parser. It recognizes a head only in the very form in which an agent writes it,
-and only with a valid credential. At the first request that is anything else, the connection passes
-to the framework for good, with all its bytes. So malformed requests, strangers, proxies and agents
-that write another form get the framework's answers.
+This is not an HTTP parser. It recognizes a request head only in the exact form in which an agent
+writes it, and only with a valid credential. At the first request that is anything else, the
+connection passes to the framework permanently, with all its bytes. So malformed requests,
+unknown clients, proxies and agents that write another form get the framework's answers.
 """
 
 import asyncio

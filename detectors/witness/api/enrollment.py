@@ -1,6 +1,6 @@
 """`POST /v1/enroll`: an agent's pod exchanges its service-account token for its node's credential.
 
-Kubernetes says on which node the pod runs (TokenReview, from version 1.30 on). The credential's
+Kubernetes reports on which node the pod runs (TokenReview, from version 1.30 on). The credential's
 generation is the time when that Node object was created, so a revoked node cannot enroll again
 until an administrator has deleted the object.
 """

@@ -1,4 +1,4 @@
-"""The routes of reports: of the site, of a team's jobs, or of one node, and their sources."""
+"""HTTP routes for reports on the site, a team's jobs or one node, and for their source data."""
 
 import asyncio
 from datetime import datetime

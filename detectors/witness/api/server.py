@@ -4,12 +4,12 @@ Other packages add routes by an entry point of the group `outrider.http`: a func
 `(pages: Pages) -> None` that calls `pages.add`. Bad input is answered with a 4xx status and one
 line of JSON, `{"error": ..}`, and counted.
 
-Limits on connections that have not shown a credential.
+Connections that have not presented a credential are limited.
 
 A connection is `proven` once a request with a valid token arrived on it. Others are closed after a
 few seconds, whether they are idle or send a request slowly, and there is room for a limited number,
-in all and from one address; the oldest gives way. So neither idle connections nor half requests can
-keep agents and operators out.
+in all and from one address; the oldest is closed first. So neither idle connections nor partial
+requests can keep agents and operators out.
 """
 
 import asyncio

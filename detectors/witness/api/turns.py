@@ -1,8 +1,9 @@
-"""Keep the turns of the event loop short while thousands of nodes send at once.
+"""Keep event loop iterations short while thousands of nodes send signals at once.
 
-A vote, a commit and the renewal of a lease each take dozens of turns. If a turn handled all waiting
-requests, a fault during a restart would wait dozens of times for them, and the leader would lose
-its lease. So only a few batches are handled in one turn, and those with a fault go first.
+A vote, a commit and a lease renewal each take dozens of iterations. If one iteration handled all
+waiting requests, a fault during a restart would wait for them dozens of times, and the leader would
+lose its lease. So each iteration handles only a few batches, and those that report a fault go
+first.
 """
 
 import asyncio

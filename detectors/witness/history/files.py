@@ -1,8 +1,8 @@
 """The files of a witness's history, in `<state_dir>/<witness>/history/`.
 
-`jobs-DAY.jsonl` has the spells that ended on a day (UTC), `nodes-DAY.jsonl` the entries of nodes,
-`coverage-DAY.jsonl` the spans of coverage, and `accounts.json` the time that is not divided yet.
-`FORMAT` has the number of this format.
+`jobs-DAY.jsonl` has the job time intervals that ended on a day (UTC), `nodes-DAY.jsonl` the entries
+of nodes, `coverage-DAY.jsonl` the spans of coverage, and `accounts.json` the time that is not
+divided yet. `FORMAT` has the number of this format.
 """
 
 import contextlib

@@ -1,4 +1,4 @@
-"""Divide the time in which a job holds GPUs into training and the ways in which it is lost.
+"""Goodput accounting: split a job's GPU time into training and the categories of lost time.
 
 Only steps that the job had not finished before count as training. The work is constant for each
 step of a job, whatever its number of ranks. Times are seconds since 1970.

@@ -1,4 +1,4 @@
-"""Select what a vendor asks about a node: its GPUs' identities, errors, sensors and tests."""
+"""Select the node data that a vendor ticket needs: GPU identities, errors, sensors and tests."""
 
 from collections import Counter
 from typing import Any, Final

@@ -1,7 +1,7 @@
-"""Take the time of jobs from the leader, so that every witness shows the figures of Grafana.
+"""Fetch job time accounting from the leader, so that every witness agrees with Grafana.
 
 Each witness records its own history, and one that was down has missed starts and pauses. A witness
-shows its own figures only while it leads, or while it gets no answer from the one that does.
+shows its own numbers only while it leads, or while it gets no answer from the one that does.
 """
 
 import asyncio

@@ -1,4 +1,4 @@
-"""Record a witness's history from what it sees, and write it beside the event loop."""
+"""Record a witness's history from its observations, and write it outside the event loop."""
 
 import asyncio
 import contextlib

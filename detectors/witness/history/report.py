@@ -1,4 +1,4 @@
-"""Compute the report of a period from spells, incidents and releases. Nothing here does I/O."""
+"""Compute the report of a period from job time intervals, incidents and releases. No I/O."""
 
 import math
 from bisect import bisect_left, bisect_right

@@ -1,4 +1,4 @@
-"""What a witness has acknowledged, kept on its own disk.
+"""Persist the events that a witness has acknowledged on its local disk.
 
 An agent deletes a signal once a witness has acknowledged it, and an Xid or an exit is reported only
 once. The ledger is not enough to remember it: it may be full or get lost, and votes expire in it

@@ -1,10 +1,10 @@
-"""The lines of a journal: a trace, in which the two most frequent kinds are packed.
+"""The line format of a journal: a trace in which the two most frequent kinds are packed.
 
-Format 1 is a trace as it is. Format 2, which says so in its header, has two more kinds of lines:
-summaries of steps, and `beats` for heartbeats whose boot and start an earlier line of the same file
-has. Those lose the sender's clock, which no rule reads, and a lag that is too small to matter.
-Format 3 also has the changes of the fleet since the header, as a trace has them.
-Format 4 also has summaries of what the ranks of a node report at a restart.
+Format 1 is a trace as it is. Format 2, which is declared in the header, has two more kinds of
+lines: summaries of steps, and `beats` for heartbeats whose boot and start an earlier line of the
+same file has. Those lose the sender's clock, which no rule reads, and a lag that is too small to
+matter. Format 3 also has the changes of the fleet since the header, as a trace has them. Format 4
+also has summaries of what the ranks of a node report at a restart.
 """
 
 from collections.abc import Callable, Iterable, Iterator

@@ -1,4 +1,4 @@
-"""A witness's own copy of a pause and of revocations, which a lost ledger must not undo.
+"""Keep a local copy of pauses and revocations, so that losing the ledger does not undo them.
 
 With each copy the witness writes a receipt into the ledger. If that is still there at the next
 start, a missing pause was ended by an operator meanwhile; if not, the ledger has lost it.

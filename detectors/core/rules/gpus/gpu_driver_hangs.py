@@ -1,4 +1,4 @@
-"""Driver calls that do not return, tasks blocked in the driver, ranks that end on a suspect GPU."""
+"""Detect GPU driver hangs: stuck calls, blocked tasks, and ranks that exit on a suspect GPU."""
 
 from collections.abc import Callable, Mapping
 

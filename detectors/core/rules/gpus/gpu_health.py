@@ -1,4 +1,4 @@
-"""GPUs by their gauges and counters: memory errors, row remaps, links, heat, clocks, missing GPUs.
+"""Detect GPU faults from metrics: memory errors, row remaps, links, heat, clocks, missing GPUs.
 
 Counters are judged by their growth since the first reading: what was counted before the agent came
 is not new. Errors that healthy GPUs have too are compared with the other GPUs of the node.

@@ -1,6 +1,6 @@
-"""A program's error on many GPUs of its job is one suspicion, not one for each GPU.
+"""Report an application error on many GPUs of a job as one fault, not one for each GPU.
 
-A bug in a kernel makes the driver report it on every GPU in the same step.
+A bug in a CUDA kernel makes the driver report it on every GPU in the same step.
 """
 
 from collections.abc import Sequence

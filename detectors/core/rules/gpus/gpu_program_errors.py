@@ -1,4 +1,4 @@
-"""Errors that look like a program's own, and are not where one GPU repeats them."""
+"""Detect a faulty GPU from errors that look like application bugs but recur on that GPU."""
 
 import re
 from collections import Counter

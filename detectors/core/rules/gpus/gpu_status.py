@@ -1,6 +1,7 @@
-"""What NVML says of a GPU in words: an error in place of its gauges, and its NVLink fabric.
+"""Detect GPU faults from NVML status values: query errors and the state of the NVLink fabric.
 
-Either pages when it lasts. If the GPU cannot work with it, a stall of its job is the second layer.
+Either pages the on-call person if it persists. If it makes the GPU unusable, a stall of the GPU's
+job is the second layer of evidence.
 """
 
 from collections.abc import Iterable, Mapping

@@ -1,4 +1,4 @@
-"""The driver's lines about one GPU fault: which line is the cause, and what they ask for together.
+"""Group the Xid lines of one GPU fault, select the root cause, and derive the response.
 
 Sources of the rules: NVIDIA's Xid catalog and its work flows (see `outrider.catalogue.codes`).
 """

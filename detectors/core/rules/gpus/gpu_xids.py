@@ -1,4 +1,4 @@
-"""Xids and SXids: joins the driver's lines into one case for each cause, and suspects the part."""
+"""Detect GPU and NVSwitch faults from the driver's Xid and SXid lines, one case per root cause."""
 
 from collections.abc import Mapping
 from dataclasses import replace

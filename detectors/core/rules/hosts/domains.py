@@ -1,7 +1,7 @@
-"""Many silent nodes at once: find out what they share, or whether the monitoring itself fails.
+"""Attribute many simultaneously silent nodes to a failure domain, or to a monitoring failure.
 
-- A rack, switch or power feed explains them: `domain.lost`, or `path.broken` if their jobs go on.
-  Operators are notified, and a job that the nodes took down is restarted (`outage_of`).
+- A rack, switch or power feed explains them: `domain.lost`, or `path.broken` if their jobs
+  continue. Operators are notified, and a job that the nodes took down is restarted (`outage_of`).
 - Nothing explains them, and they are very many: `monitor.blind`. Operators are notified, and no
   verdict on a node follows.
 

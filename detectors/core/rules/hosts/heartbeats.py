@@ -1,4 +1,4 @@
-"""Heartbeats: which of them count, and which nodes have booted, are late, or have returned."""
+"""Validate heartbeats, and detect nodes that have rebooted, are late, or have returned."""
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from math import ceil, inf

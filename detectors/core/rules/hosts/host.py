@@ -1,8 +1,8 @@
-"""Machines: kernel reports of memory, processors, processes and boots, and reclaim notices.
+"""Detect host faults: kernel reports on memory, CPUs, processes and boots, and reclaim notices.
 
-One hardware report moves no job unless it is decisive: an operator is paged, and a job that makes
-no progress is the second layer. On a finished record (`detectors.core.thresholds`) nothing more
-is awaited.
+A single hardware report restarts no job unless it is decisive: an operator is paged, and a job that
+makes no progress is the second layer of evidence. When recorded data is analyzed
+(`detectors.core.thresholds`), no further evidence is awaited.
 """
 
 import re

@@ -1,7 +1,7 @@
-"""Kernel messages that an entry of the catalogue explains (`catalogue/messages/kernel.toml`).
+"""Detect faults from kernel messages that match `catalogue/messages/kernel.toml`.
 
-Such a message is one layer of evidence, so live it pages. A rank that fails on that node soon
-afterwards is the second, and its job is restarted without the node.
+Such a message is one layer of evidence, so in live monitoring it pages an operator. A rank that
+fails on that node soon afterwards is the second layer, and its job is restarted without the node.
 """
 
 from collections.abc import Mapping

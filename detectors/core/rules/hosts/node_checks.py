@@ -1,7 +1,7 @@
-"""Results of active tests of nodes: `node.check_failed`.
+"""Raise `node.check_failed` from the results of active node health checks.
 
-A node that fails a test which the site has ordered is taken out of service. A test that a job has
-run with its own libraries and options only pages, and it cannot clear the site's finding.
+A node that fails a check ordered by the site is removed from service. A check that a job has run
+with its own libraries and options only pages an operator, and cannot clear the site's finding.
 """
 
 from collections.abc import Mapping

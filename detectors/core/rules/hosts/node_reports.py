@@ -1,4 +1,4 @@
-"""What other tools report of a node: NVSentinel, node-problem-detector, Slurm's node reasons.
+"""Use node reports from NVSentinel, node-problem-detector and Slurm as evidence of faults.
 
 A report is one layer of evidence. Alone it pages, if it is a failure, and keeps the node from being
 used as a spare. If a rank then fails on that node, the job restarts without it.

@@ -1,4 +1,4 @@
-"""Fans and power supplies: `node.fan` and `node.power_supply`.
+"""Detect failed fans and power supplies: `node.fan` and `node.power_supply`.
 
 Servers have more of both than they need, so a failure is a warning. If the node then overheats or
 loses power, the rules for those faults act.

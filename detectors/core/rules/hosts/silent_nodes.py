@@ -1,7 +1,7 @@
-"""Silent nodes: probe them through their peers, and find out whether they are lost or unreachable.
+"""Probe nodes whose heartbeats have stopped, and decide whether they are lost or unreachable.
 
-The evidence is, in this order: progress of the node's jobs, answers to probes, transport errors of
-other ranks, hardware reports, and the length of the silence.
+The evidence is, in this order: progress of the node's jobs, answers to probes sent by other nodes,
+transport errors of other ranks, hardware reports, and the length of the silence.
 """
 
 from bisect import bisect_left

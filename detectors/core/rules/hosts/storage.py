@@ -1,7 +1,7 @@
-"""Storage: remote file systems that hang or are full, and local disks that fail.
+"""Detect remote file systems that hang or are full, and local disks that fail.
 
-A file system that hangs for one node is that node's client; for the nodes of one rack or switch it
-is what they share; for all it is the server.
+A hang on one node is attributed to that node's client, a hang on the nodes of one rack or switch to
+that rack or switch, and a hang on all nodes to the server.
 """
 
 import re

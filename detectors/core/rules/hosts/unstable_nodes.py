@@ -1,4 +1,4 @@
-"""Nodes that repeatedly fall silent and come back: `node.unstable`. It only notifies operators.
+"""Detect nodes whose heartbeats repeatedly stop and resume (`node.unstable`); only notify.
 
 - Each time a suspected node sends heartbeats again, its count grows by 1. The count halves each
   hour.

@@ -1,1 +1,1 @@
-"""Rules about jobs: exits, hangs, pace, loss and resumes."""
+"""Rules about jobs: exits, hangs, step time, loss and resumes."""

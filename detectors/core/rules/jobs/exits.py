@@ -1,11 +1,11 @@
-"""Detect ranks that end, and distinguish causes, victims and planned stops.
+"""Detect rank exits, and distinguish root causes, victims and planned stops.
 
 The cause is the rank that ended without reporting an error before. A rank that lost a peer
 (transport error), that its own watchdog aborted (SIGABRT) or that was asked to stop (SIGTERM) is a
-victim: it joins, and opens nothing while the search for the cause is still on.
+victim: it is added to the incident, and opens none while the cause is still being determined.
 
 What the rank printed or raised names the fault, by its entry in the catalogue of messages. That
-entry also says whether a restart can help. A job's own text never takes a node out of service.
+entry also says whether a restart can help. A job's own output never removes a node from service.
 
 The kernel's report of why a rank ended may arrive just after the exit. Launchers restart a job on
 the same nodes before it could change that order, so their exits are confirmed a moment later.

@@ -1,13 +1,11 @@
-"""Detect a job that makes no progress.
+"""Detect a hung job from its phase, its usual step time and its ranks' progress in collectives.
 
-Its phase, its own pace, and how far its ranks are in their collectives show it.
-
-Any counter that moves is progress. In training a job has a pace, so a stop is noticed after a few
-steps; that alone is a page and a copy of the state, for healthy steps reach 3.4 times the median. A
-restart needs the phase's own limit, or a second layer: collectives that time out, or records that
-show twice that a device has stopped. A host that the others wait for is named but is no second
-layer, for it may be writing a checkpoint. What was observed before the job's last progress does not
-count: the ranks have gone on since.
+Any counter that advances is progress. During training the step time is known, so a stall is noticed
+after a few steps. That alone only pages an operator and triggers a copy of the state, because
+healthy steps reach 3.4 times the median. A restart requires the phase's timeout or a second layer
+of evidence: collectives that time out, or two flight records that show a GPU has stopped. A host
+that the others wait for is named but is not a second layer, because it may be writing a checkpoint.
+Observations from before the job's last progress are ignored: the ranks have advanced since.
 """
 
 from collections.abc import Callable, Mapping

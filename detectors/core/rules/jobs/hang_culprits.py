@@ -1,12 +1,12 @@
-"""Name what a job that makes no progress waits for.
+"""Identify the rank or machine that a hung job is waiting for.
 
-The sources are asked in the order of what they prove: the state of a process, flight records,
-stacks, the phases that ranks report, NCCL's RAS, the load of the GPUs, the marks that they have
-passed, and the ranks' steps.
+The sources are consulted from strongest to weakest: process state, flight records, stacks, the
+phases that ranks report, NCCL RAS, GPU utilization, the CUDA events that the GPUs have passed, and
+the ranks' steps.
 
-A machine is blamed only on evidence against the machine. That the others wait for a rank is none
-where its stack shows work of its own, nor where it is rank 0, which saves, evaluates and logs for
-the whole job.
+A machine is blamed only on evidence against the machine. That the others wait for a rank is not
+such evidence if its stack shows it computing, or if it is rank 0, which saves, evaluates and logs
+for the whole job.
 """
 
 from collections.abc import Callable, Collection, Mapping, Sequence

@@ -1,4 +1,4 @@
-"""Apply what jobs report to the cluster's state, and tell the other rules what has changed."""
+"""Apply job reports to the cluster state, and notify the other rules of the changes."""
 
 from collections.abc import Mapping
 

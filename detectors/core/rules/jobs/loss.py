@@ -1,9 +1,9 @@
-"""Detect bad figures of training.
+"""Detect anomalies in the training loss and related metrics.
 
 A loss may be NaN, missing or far too high, stay the same, stop falling, or stay above its best.
 
-A loss never takes a node out: only a replay (`replays.py`) says whether data, program or a GPU
-spoiled it.
+A bad loss alone never drains a node: only a rerun of the steps (`replays.py`) shows whether the
+data, the program or a GPU caused it.
 """
 
 import math

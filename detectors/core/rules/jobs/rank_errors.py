@@ -1,4 +1,4 @@
-"""The errors that ranks have printed or raised, kept until their exits are judged."""
+"""Store the errors that ranks have logged or raised until their exits are classified."""
 
 from dataclasses import dataclass
 from typing import Final

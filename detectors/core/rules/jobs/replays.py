@@ -1,9 +1,9 @@
-"""Find out by a replay whether a GPU or the data spoiled a loss.
+"""Rerun anomalous training steps to find out whether a GPU or the data corrupted the loss.
 
-Where the policy allows it, the suspicion of a NaN or of a lasting spike asks for a restart from the
-last sound state, with the suspected slot on a spare. The ranks report their own figures of the
-steps that went wrong, in both runs (`outrider.sdk.watch.odd_steps`). The verdict replaces the
-suspicion: `gpu.sdc` after another result, `job.bad_batch` after the same.
+If the policy allows it, a suspected NaN or persistent spike requests a restart from the last valid
+state, with the suspected slot moved to a spare. In both runs each rank reports its own metrics for
+the anomalous steps (`outrider.sdk.watch.odd_steps`). The verdict replaces the suspected fault:
+`gpu.sdc` if the results differ, `job.bad_batch` if they are the same.
 """
 
 import math

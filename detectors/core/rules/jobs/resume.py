@@ -1,4 +1,4 @@
-"""Detect a job that restored something else than it saved, and a job that cannot save.
+"""Detect a job whose restored state differs from what it saved, and a job that cannot save.
 
 A `restored` snapshot carries the keys of the `committed` one of that step; every key that both have
 must agree. What the first steps show (learning rate, loss, step number) is compared with what was

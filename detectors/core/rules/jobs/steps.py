@@ -1,4 +1,4 @@
-"""All that is judged by the steps of a job: pace, loss, and how it goes on after a restart.
+"""Combine the rules that evaluate training steps: step time, loss, and behaviour after a resume.
 
 A log of steps needs no other rules, so `outrider inspect` uses these without an engine.
 """

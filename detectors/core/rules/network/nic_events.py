@@ -1,4 +1,4 @@
-"""Network devices: what their driver and the PCIe bus report in the kernel log."""
+"""Detect NIC faults from driver and PCIe messages in the kernel log."""
 
 from typing import Final
 

@@ -1,4 +1,4 @@
-"""Counters of network ports: which port causes errors or congestion, and which is only affected."""
+"""Use port counters to tell ports that cause errors or congestion from those only affected."""
 
 from collections import Counter
 from itertools import islice

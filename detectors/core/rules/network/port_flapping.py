@@ -1,4 +1,4 @@
-"""Network ports that go down and come back: when that is a fault."""
+"""Decide when a network port that repeatedly goes down and up counts as flapping."""
 
 from typing import Final
 

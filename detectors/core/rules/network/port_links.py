@@ -1,8 +1,8 @@
-"""Network ports that are down, flap or are slow, at the node's end and at the switch's.
+"""Detect network ports that are down, flapping or slow, at the node's end or the switch's.
 
-A port that went down and came back is counted and shown, nothing more. For ports that are down
-together their common cause is looked for first; only what has none is a port's own fault, and a
-port alone moves no job while its job steps on.
+A port that went down and recovered is only counted and displayed. Ports that are down together are
+first checked for a common cause; only those without one count as individual port faults. A port
+fault alone restarts no job while the job keeps making steps.
 """
 
 from collections.abc import Mapping, Sequence

@@ -1,4 +1,4 @@
-"""The network ports of one witness's signals, and its suspicions about them."""
+"""The state of each network port as one witness sees it, and the faults suspected on it."""
 
 from collections.abc import Sequence
 from dataclasses import dataclass, field

@@ -1,6 +1,6 @@
-"""Ports that go down together: the switch, rail, rack or feed that they share is one incident.
+"""Report ports that go down together as one incident of their switch, rail, rack or feed.
 
-It moves no job: the nodes behind it are well.
+No job is moved, because the nodes behind it are healthy.
 """
 
 from collections import Counter
