@@ -1,6 +1,6 @@
-"""The page that operators get for an incident, from the incident's record in the ledger. Pure.
+"""Format the page (the on-call notification) for an incident from its ledger record. No I/O.
 
-It begins with the jobs that stand, if there are any. Then it says what happened, on what
+It begins with the jobs that are down, if there are any. Then it states what happened, on what
 evidence, what was done, and what to do next.
 """
 

@@ -1,4 +1,4 @@
-"""Remove secrets from text before it leaves: built-in rules, then the site's."""
+"""Redact secrets from outgoing text: built-in rules first, then the site's."""
 
 import json
 import re

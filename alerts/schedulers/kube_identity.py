@@ -1,4 +1,4 @@
-"""Tell the job that an order means from a later one of the same name. Pure.
+"""Distinguish the job that an order refers to from a later job of the same name. No I/O.
 
 Orders are retried, and a user may delete a job and apply it again meanwhile. The example manifests
 pass the job's uid on as `OUTRIDER_LAUNCH`. For other jobs only the time of their creation is left.

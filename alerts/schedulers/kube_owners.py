@@ -1,4 +1,4 @@
-"""What the owner of a job's pods makes of their end, and whether they have started again. Pure.
+"""Determine how a job's controller treats terminated pods, and whether they restarted. No I/O.
 
 Sources: Kubernetes, "Jobs" (pod failure policy, suspending a Job); JobSet 0.12,
 `pkg/controllers/failure_policy.go`; Training Operator 1.9, `pkg/core/status.go`; Volcano 1.15,

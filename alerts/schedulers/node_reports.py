@@ -1,7 +1,7 @@
 """Read what other tools report of nodes, and pass it on to the witnesses as evidence.
 
 Kubernetes: conditions and events of NVSentinel and node-problem-detector. Slurm: the reasons of
-nodes that others took out. That a node does not answer (`Ready`, "Not responding") is left out: it
+nodes that others drained. That a node does not answer (`Ready`, "Not responding") is left out: it
 is silence again, not a second layer. Sources: NVSentinel's integration guide, the monitors that
 node-problem-detector ships, the reasons that slurmctld and NHC set.
 """

@@ -1,4 +1,4 @@
-"""Recognize orders that were overtaken while their scheduler did not answer.
+"""Recognize orders that became obsolete while their scheduler was not responding.
 
 An order is decided from the facts of one moment. If it has had to wait, it is compared with
 what the council wants now. Nothing is lost by dropping one: if a job needs a restart later, its

@@ -1,4 +1,4 @@
-"""Tell the witnesses which of their stalled jobs Slurm has suspended, or is ending.
+"""Report to the witnesses which stalled jobs Slurm has suspended or is terminating.
 
 Some seconds before a witness reports a hang, it asks the job's nodes where the ranks are, and the
 schedulers whether they have stopped the job. So Slurm gets one request for each stalled job, and

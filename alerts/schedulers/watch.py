@@ -1,4 +1,4 @@
-"""Keep in the ledger what a scheduler says of its nodes, and of the jobs that do not train.
+"""Poll a scheduler for the state of its nodes and of non-training jobs; store it in the ledger.
 
 The jobs' controller reads that (`detectors.core.scheduler_view`). While all jobs train, the
 scheduler only gets a request for its nodes now and then.

@@ -1,4 +1,4 @@
-"""Send what a scheduler knows to the witnesses, as signals."""
+"""Send information from a scheduler to the witnesses, as signals."""
 
 import asyncio
 import time

@@ -1,9 +1,9 @@
-"""Write a page for one service so that names and log lines in it stay text.
+"""Escape a notification for a chat service, so that names and log lines are not read as markup.
 
-A page is plain text. Told so, apprise escapes it for Slack and for services that take HTML. It
-leaves mentions alone, and also the markup that Discord, Mattermost, Feishu or WeCom read in "text".
-There an invisible character breaks up whatever could begin a mention, a tag or a link. That is the
-default, so it also holds for a service that is not named here.
+A page is plain text. Given that format, apprise escapes it for Slack and for services that take
+HTML. It leaves mentions alone, and also the markup that Discord, Mattermost, Feishu or WeCom read
+in "text". There an invisible character breaks up whatever could begin a mention, a tag or a link.
+That is the default, so it also holds for a service that is not named here.
 
 Sources: apprise 2.4 (`NotifyBase.resolve_format`, `conversion`, and each plugin's `send`).
 """

@@ -1,4 +1,4 @@
-"""Commands of the site as targets, for what no other target does: restart a hung agent."""
+"""Run site-defined commands for actions that no other target handles: restarting a hung agent."""
 
 from typing import Final
 

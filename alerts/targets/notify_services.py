@@ -1,4 +1,4 @@
-"""What apprise leaves to its caller: each service's limit, one alert for an incident, refusals.
+"""Per-service handling that apprise lacks: length limits, deduplication, rejected messages.
 
 Sources: PagerDuty, "Events API v2" (`summary`, `dedup_key`); DingTalk, "Custom robot"; WeCom,
 "Group robot". The last two answer 200 to a message that they refuse, and apprise reads only the

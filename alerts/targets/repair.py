@@ -1,7 +1,7 @@
 """Repair a node, check it, and return it to service: by commands of the site, or by NVSentinel.
 
-Unlike other orders a reboot must not be repeated, so the ledger is marked before it begins. A
-deliverer that finds the mark continues with the check.
+Unlike other orders a reboot must not be repeated, so it is recorded in the ledger before it begins.
+A deliverer that finds that record continues with the check.
 
 Source of `RebootNode` and `GPUReset`: the API of NVSentinel's janitor, v1alpha1.
 """
