@@ -1,8 +1,8 @@
 """GPUs as reported by dcgm-exporter, where NVML is not read; elsewhere a second source of XIDs.
 
 An exporter that is down or hung is an error of this collector, never a healthy GPU. The XID gauge
-keeps its last code, so it counts as an event only if it changes after the first page.
-Faults: `gpu.*`. Cost: one page of about 100 kB per interval. Privileges: none.
+keeps its last code, so it counts as an event only if it changes after the first scrape.
+Faults: `gpu.*`. Cost: one scrape of about 100 kB per interval. Privileges: none.
 Source: `outrider/parsers/dcgm.py`; the exporter's counters file is `deploy/dcgm-counters.csv`.
 """
 

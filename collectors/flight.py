@@ -1,11 +1,11 @@
-"""Flight records: dumps of PyTorch's process groups.
+"""Collect the dumps of PyTorch's flight recorder, which logs each rank's collectives.
 
 A rank writes its dump to a file when a collective times out, and when a byte arrives in its pipe.
-The collector sends that byte when a job stands. It finds pipe and file by the rank's environment,
-else by `flight_pipe` and `flight_dir`. Faults: `job.hang`, `job.desync`. Cost: the status of one
-file for each rank and second. Privileges: to read the files and write to the pipes. Source:
-PyTorch's flight recorder; `outrider/parsers/dumps/flight.py` reads the pickles without executing
-anything.
+The collector sends that byte when a job is stalled. It finds pipe and file by the rank's
+environment, else by `flight_pipe` and `flight_dir`. Faults: `job.hang`, `job.desync`. Cost: the
+status of one file for each rank and second. Privileges: to read the files and write to the pipes.
+Source: PyTorch's flight recorder; `outrider/parsers/dumps/flight.py` reads the pickles without
+executing anything.
 """
 
 import contextlib

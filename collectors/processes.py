@@ -1,9 +1,9 @@
-"""Ranks as processes: found without the SDK, with their exits and their state in the kernel.
+"""Find rank processes without the SDK, and report their exits and their kernel state.
 
 A rank is recognized by the environment that its launcher sets (Outrider's launcher, torchrun,
-Slurm, Kubernetes), and told from its helpers by `process_tree`. A pidfd reports its exit at once,
-whichever process its parent is. The agent reports the exits of ranks that use the SDK; here only
-their state is read.
+Slurm, Kubernetes), and distinguished from its helpers by `process_tree`. A pidfd reports its exit
+at once, whichever process its parent is. The agent reports the exits of ranks that use the SDK;
+here only their state is read.
 Faults: `job.rank_exit`, `job.oom`, `node.hung`. Cost: the environment of each new process, and one
 line of /proc per rank every 2 s. Privileges: root, for other users' ranks.
 Source: proc(5); pidfd_open(2); torchrun's manual; srun's manual (SLURM_JOB_NODELIST,

@@ -1,7 +1,7 @@
-"""Steps of trainers without the SDK, from a Prometheus page or a TensorBoard folder.
+"""Read the steps of trainers without the SDK from a Prometheus endpoint or a TensorBoard folder.
 
 Faults: `job.hang`, `job.loss_*`; for a job that is declared synchronous, a step is also a sign of
-life of every node. Cost: one page, or the new bytes of one file, every 2 s. Privileges: to read
+life of every node. Cost: one scrape, or the new bytes of one file, every 2 s. Privileges: to read
 them. The collector `logs` reads text and JSON logs. Source: the metric names that trainers use;
 TensorFlow's record format (`tensorflow/core/lib/io/record_writer.h`: length, checksum, data,
 checksum); `event.proto` and `summary.proto`.

@@ -1,4 +1,4 @@
-"""Report to the witnesses which collectors read their sources, so that they know their coverage."""
+"""Report which collectors are working to the witnesses, which compute monitoring coverage."""
 
 import math
 from collections.abc import Callable, Mapping

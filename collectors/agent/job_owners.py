@@ -1,4 +1,4 @@
-"""Which user a job's name belongs to on this node.
+"""Track which user owns each job name on this node.
 
 The first user whose process is known under a name owns it: a launcher on the socket, or a rank that
 the collector `processes` has found. Another user takes part only from within such a rank, as where

@@ -1,4 +1,4 @@
-"""Write the last copies of lost ranks to disk, through processes of the ranks' users.
+"""Write the last in-memory state of dead ranks to disk, in processes that run as their users.
 
 A rank whose state no other node has copies it after each step into memory that the agent owns. When
 a snapshot is ordered, the ranks that live write their own state, and for each that does not the

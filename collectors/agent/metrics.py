@@ -1,4 +1,4 @@
-"""The text of the agent's `/metrics` page.
+"""Render the agent's `/metrics` response.
 
 It is rendered from values in memory, at most once per interval and on request. A scrape never reads
 a device.

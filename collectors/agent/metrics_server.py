@@ -1,4 +1,4 @@
-"""Serve the agent's `/metrics` page: on loopback, or to clients with a viewer token."""
+"""Serve the agent's `/metrics` endpoint: on loopback, or to clients with a viewer token."""
 
 import contextlib
 import http.server

@@ -1,4 +1,4 @@
-"""Send less of what is routine: one signal for a node's steps, and readings that say something.
+"""Reduce routine traffic: merge a node's step signals, and drop uninformative GPU readings.
 
 The rules read a GPU's state for two things. Heat, a low clock and a request for recovery show in
 the reading itself. Load and power matter only after a job's last step, to see which GPU the others

@@ -1,4 +1,4 @@
-"""The agent's side of the copies between nodes: settings, start and files of their process.
+"""Configure and start the process that replicates rank state to a partner node.
 
 The process is `collectors.agent.partner_copies`. The agent does not import it, which keeps its
 libraries out of the memory of nodes that copy nothing.

@@ -1,4 +1,4 @@
-"""Keep copies of ranks' states on a second node, so that they outlive a lost one.
+"""Replicate rank state to a partner node, so that it survives the loss of its own node.
 
     python -m collectors.agent.partner_copies    (started by the agent, settings on standard input)
 

@@ -1,4 +1,4 @@
-"""What two nodes say to each other about copies of ranks' states.
+"""The protocol by which two nodes exchange copies of rank state.
 
 For each copy the sender opens a connection:
 
@@ -12,7 +12,7 @@ receiver it answers a streamed header with `NOT_KEPT`, and then gets the copy in
 
 The key is one that all nodes share, or, where they have credentials of their own, one for the
 sender, the receiver and the rank. The receiver derives it from its credential; the sender gets it
-from a witness, which knows where the rank runs.
+from a witness, which has the rank's placement.
 
 A rank gets a copy back with the key of the attempt that made it:
 

@@ -2,7 +2,7 @@
 
 A copy is sent straight from the rank's copy area, which keeps it for two steps. Where the network
 needs longer, the ranks agree to have only every 2nd, 4th, .. step sent (`outrider.protocol.area`),
-and go on copying each step. The node then holds the copies of those steps in its own store: it
+and keep copying each step. The node then holds the copies of those steps in its own store: it
 sends them from there, and a job that loses this node's partner finds them there.
 """
 

@@ -1,4 +1,4 @@
-"""The copies that a node keeps in its memory: those of another node, and those that it sends."""
+"""The in-memory store of rank state copies: those received from a partner, and those to send."""
 
 import contextlib
 import dataclasses

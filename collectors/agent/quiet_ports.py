@@ -1,8 +1,8 @@
-"""Leave out the readings of a port whose counters grow only as those of a healthy, busy one do.
+"""Suppress the readings of a port whose counters grow only as on a healthy, busy port.
 
 Waits for credit, congestion notices and some pause frames are counted all the time under load, so
 the collector reports nearly every reading. A rate needs two readings: the last one that was left
-out is sent before one that says something. No I/O; the time is that of the signals.
+out is sent before one that is significant. No I/O; the time is that of the signals.
 """
 
 import functools

@@ -1,4 +1,4 @@
-"""Say once where a node's ranks are, however often its ranks and its launcher report that.
+"""Deduplicate the reports of a node's rank placement, which its ranks and launcher repeat.
 
 The ranks of a node attach one after the other, and each adds itself to the node's report. After a
 restart, most nodes have the ranks and GPUs that they had before. No I/O; the time is that of the

@@ -1,6 +1,6 @@
 """Take the Python stacks of a job's local ranks, and send them grouped in one signal.
 
-Ranks that stand at the same place share one entry of a few frames, so a node sends a few hundred
+Ranks that are at the same location share one entry of a few frames, so a node sends a few hundred
 bytes however many ranks it has. The ranks' side is `outrider.sdk.watch.stack_reporter`.
 """
 

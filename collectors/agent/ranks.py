@@ -2,7 +2,7 @@
 
 `step` and `phase` signals come from the ranks' progress pages, `job` signals from the slots. Only
 changes are reported. They are used for all `job.*` faults, and as proof that a node is alive (a
-step finished after a silence). Cost: about 10 microseconds for each page that has changed.
+step finished after a silence). Cost: about 10 microseconds for each progress page that has changed.
 """
 
 import math

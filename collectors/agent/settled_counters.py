@@ -1,4 +1,4 @@
-"""Leave out the repetitions of a GPU's error counters that have not changed for long.
+"""Suppress repeated reports of GPU error counters that have not changed for a long time.
 
 Collectors repeat their counters every five minutes, so that a witness which started later can tell
 new errors from old ones. For that it is enough to send the last repetition just before a change.

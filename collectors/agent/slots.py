@@ -1,6 +1,7 @@
 """The local ranks' memory files, which outlive both the rank and the agent.
 
-A rank's user may be hostile. He owns no file and can reach none by name: he gets descriptors.
+A rank's user may be hostile. The user owns no file and cannot open any by name, but only receives
+descriptors.
 
 - The progress page is a memfd whose size is sealed, so the agent can map it: a process that touches
   a mapping behind the end of a truncated file dies by SIGBUS.

@@ -2,7 +2,7 @@
 
 A worker that hangs is left alone until its call returns, or killed where the collector allows it.
 Its group gets no second worker in the meantime, so calls to a broken device do not pile up. Its
-series leave the metrics page.
+series are removed from `/metrics`.
 """
 
 import math

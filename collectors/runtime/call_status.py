@@ -1,4 +1,4 @@
-"""The call that each worker process is in: in shared memory, and on disk for workers that hang.
+"""Publish the call that each worker is executing: in shared memory, and on disk if it hangs.
 
 The agent reads the shared memory twice a second; no message is needed. A sequence number that is
 odd while the memory is being written protects it: one writer, one reader.

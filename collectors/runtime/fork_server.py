@@ -5,7 +5,7 @@ costs about three megabytes. If the server is lost, the agent starts another one
 
 A worker runs the collectors of one group and sends their results to the agent. Each collector reads
 at its interval or when its source has data. If a call does not return, only this process hangs, and
-the agent knows from the call status which call it is.
+the call status shows the agent which call it is.
 
 Messages between them are MessagePack with a length prefix, over a Unix socket pair.
 """

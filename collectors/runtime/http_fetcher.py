@@ -1,4 +1,4 @@
-"""HTTP requests for text pages, bounded in time and size: exporters and metadata services."""
+"""Fetch text over HTTP from exporters and metadata services, bounded in time and size."""
 
 import sys
 import time

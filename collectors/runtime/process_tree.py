@@ -1,6 +1,6 @@
 """Decide which processes of a node are ranks. No I/O.
 
-The environment alone does not say so, because every helper of a rank inherits it. A rank is what a
+The environment alone is not enough, because every helper of a rank inherits it. A rank is what a
 scheduler or launcher has started: the topmost process with the rank's variables. All below it are
 its helpers. If that process is a wrapper, such as a shell, the programs below it run before, beside
 or as the trainer: the rank lives as long as the wrapper, whichever of them ends.

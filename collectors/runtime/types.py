@@ -1,4 +1,4 @@
-"""What a collector is built from: its interface, and filters for values worth a signal.
+"""The collector interface, and filters that decide which values are reported as signals.
 
 A reading ends as `Readings`, `NoData`, `NotSupported` or a `CollectorError`. A source that cannot
 be read never shows up as a healthy-looking zero.
