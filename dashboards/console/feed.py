@@ -1,6 +1,6 @@
-"""The stream of updates to open pages: incidents, status, and the state of each node.
+"""Stream updates to open browser tabs: incidents, status, and the state of each node.
 
-The ledger is read when it changes, and only differences are sent. Without open pages nothing is
+The ledger is read when it changes, and only differences are sent. Without clients nothing is
 read.
 """
 

@@ -1,7 +1,7 @@
 """`outrider generate dashboards`: write dashboards and alert rules, or send them to Grafana.
 
 Changes made by users in Grafana are not replaced. A dashboard was last saved by Outrider if the
-message of its newest version says so. Grafana keeps no versions of rules, so each rule has an
+message of its newest version states that. Grafana keeps no versions of rules, so each rule has an
 annotation with a hash of what was sent. A rule that does not match its hash, or has none, was
 changed or created by a user; its group is then left as it is.
 

@@ -1,1 +1,1 @@
-"""`outrider report`: a period of the site, in the terminal and as a page."""
+"""`outrider report`: summarize a period of the site, in the terminal or as an HTML document."""

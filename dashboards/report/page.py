@@ -1,4 +1,4 @@
-"""A report as one HTML page without scripts or other files."""
+"""Render a report as one self-contained HTML document without scripts."""
 
 from collections.abc import Sequence
 from html import escape

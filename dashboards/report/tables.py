@@ -1,4 +1,4 @@
-"""The words and tables of a report, which the terminal and the page both show."""
+"""The text and tables of a report, shared by the terminal output and the HTML document."""
 
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
