@@ -130,7 +130,7 @@ def pytest_xdist_make_scheduler(config, log):
         def _assign_work_unit(self, node):
             spare = self._is_spare(node)
             if not self._sites_are_left():
-                fitting = (one for one in self.workqueue if is_patient(Path(one)) == spare)
+                fitting = (file for file in self.workqueue if is_patient(Path(file)) == spare)
                 if scope := next(fitting, None):
                     self.workqueue.move_to_end(scope, last=False)
                 elif spare:

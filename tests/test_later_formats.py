@@ -45,7 +45,7 @@ def test_a_later_snapshot_is_not_passed_over_but_a_damaged_one_is(tmp_path):
     with pytest.raises(RestoreError, match=LATER):
         usable_sets(tmp_path, "job")
     manifest.write_bytes(seal(b'{"format": 1, "step": 5}\n').replace(b": 1,", b": 9,"))
-    assert [one.step for one in usable_sets(tmp_path, "job").damaged] == [5]
+    assert [snapshot.step for snapshot in usable_sets(tmp_path, "job").damaged] == [5]
 
 
 def test_a_later_site_file_is_refused(tmp_path):
@@ -61,7 +61,7 @@ def test_a_later_credential_is_refused(tmp_path):
     path = tmp_path / "credential"
     path.touch(0o600)
     path.write_text(issue_credential(b"k" * 32, "format=9", 5).to_line() + "\n")
-    assert [one.node for one in read_credentials(path)] == ["format=9"]
+    assert [credential.node for credential in read_credentials(path)] == ["format=9"]
     path.write_text("format=9 n1 5 00\n")
     with pytest.raises(LaterFormatError, match=LATER):
         read_credentials(path)

@@ -23,10 +23,10 @@ def component(registry: str, name: str, version: str, licence: str) -> dict[str,
 def licence_of(package: Distribution) -> str:
     """Return a package's licence from the best of the three places that may name it."""
     fields = package.metadata
-    classifiers = [one for one in fields.get_all("Classifier", []) if one.startswith("License")]
+    classifiers = [text for text in fields.get_all("Classifier", []) if text.startswith("License")]
     return (
         fields.get("License-Expression")
-        or ", ".join(one.rpartition(" :: ")[2] for one in classifiers)
+        or ", ".join(classifier.rpartition(" :: ")[2] for classifier in classifiers)
         or fields.get("License", "").partition("\n")[0]
     )
 

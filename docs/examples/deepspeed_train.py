@@ -27,10 +27,10 @@ model = nn.Sequential(
     nn.Dropout(0.1),
     nn.Linear(65, 101),
 )
-trained = [one for one in model.parameters() if one.requires_grad]
+trained = [parameter for parameter in model.parameters() if parameter.requires_grad]
 groups = [
-    {"params": [one for one in trained if one.dim() > 1]},
-    {"params": [one for one in trained if one.dim() == 1], "weight_decay": 0.0},
+    {"params": [parameter for parameter in trained if parameter.dim() > 1]},
+    {"params": [parameter for parameter in trained if parameter.dim() == 1], "weight_decay": 0.0},
 ]
 config = {
     "train_micro_batch_size_per_gpu": 8,

@@ -44,4 +44,4 @@ def log_lines() -> list[str]:
 
 def causes(waits: Counter[HostWait], thread: str = "MainThread") -> Counter[str]:
     """Return how often a thread has waited, by cause."""
-    return Counter(one.cause for one in waits.elements() if one.thread == thread)
+    return Counter(wait.cause for wait in waits.elements() if wait.thread == thread)

@@ -39,7 +39,7 @@ def test_collectives_give_their_results_without_a_wait_of_the_host(tmp_path: Pat
             work.wait()
             sending.wait()
             assert causes(RUNTIME.waits) == {}
-            found = [one.tolist() for one in (summed, averaged, sent, gathered, part, passed)]
+            found = [tensor.tolist() for tensor in (summed, averaged, sent, gathered, part, passed)]
         assert found == [[3, 3], [1.5, 1.5], [2, 2], [1, 1, 2, 2], [3], [2 - rank] * 2]
         with control.counting_waits() as waits:
             dist.barrier(device_ids=[rank])
@@ -58,7 +58,7 @@ def test_objects_and_lists_go_through_the_device(tmp_path: Path) -> None:
         dist.scatter(own, [value_of(4), value_of(5)] if rank == 0 else None)
         parts = [value_of(9), value_of(9)] if rank == 1 else None
         dist.gather(own, parts, dst=1)
-        assert rank == 0 or [one.tolist() for one in parts] == [[5, 5], [6, 6]]
+        assert rank == 0 or [part.tolist() for part in parts] == [[5, 5], [6, 6]]
         dist.barrier(device_ids=[rank])
 
     assert run_ranks(tmp_path, 2, main) == [0, 0]
@@ -122,7 +122,7 @@ def step_without_rank_1(rank: int, folder: Path) -> torch.Tensor:
                 os.kill(os.getpid(), signal.SIGKILL)
     control.settle()
     # gloo has then raised its error, which must not reach the script or end the kernel.
-    eventually(lambda: "simulated-network" not in {one.name for one in threading.enumerate()})
+    eventually(lambda: "simulated-network" not in {thread.name for thread in threading.enumerate()})
     control.settle()
     assert not torch.accelerator.current_stream().query()
     assert control.peek(weight).tolist() == [3, 3]

@@ -72,7 +72,9 @@ def train(device: str, schedule: Schedule | None = None) -> tuple[list[float], l
             if schedule is not None:
                 schedule.step_ended()
     assert causes(waits) == {}
-    return [one.item() for one in losses], [one.detach().cpu() for one in model.parameters()]
+    return [loss.item() for loss in losses], [
+        parameter.detach().cpu() for parameter in model.parameters()
+    ]
 
 
 @pytest.mark.parametrize("ahead", range(4))

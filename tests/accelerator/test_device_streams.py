@@ -93,7 +93,7 @@ def test_events_have_a_time_only_when_they_have_passed() -> None:
 def test_each_thread_has_its_own_device_and_stream() -> None:
     torch.accelerator.set_device_index(3)
     made = [torch.ones(1, device=DEVICE), torch.ones(1).to(DEVICE), torch.tensor(1, device=DEVICE)]
-    assert {one.device.index for one in made} == control.contexts() == {3}
+    assert {tensor.device.index for tensor in made} == control.contexts() == {3}
     with torch.Stream() as side:
         assert torch.accelerator.current_stream() == side
         other = in_thread(lambda: torch.accelerator.current_stream()).result()

@@ -61,13 +61,15 @@ class Counting:
 
 def committed(folder: Path) -> dict[int, dict]:
     """Return the tree of each committed step."""
-    folders = (one.parent for one in folder.glob("j/step-*/MANIFEST.json"))
-    shards = (read_shard(next(one.glob("*.safetensors"))) for one in folders)
-    return {one.facts["step"]: one.tree for one in shards}
+    folders = (manifest.parent for manifest in folder.glob("j/step-*/MANIFEST.json"))
+    shards = (read_shard(next(step_folder.glob("*.safetensors"))) for step_folder in folders)
+    return {shard.facts["step"]: shard.tree for shard in shards}
 
 
 def weights(folder: Path) -> dict[int, float]:
-    return {step: one["model"]["main"]["weight"].item() for step, one in committed(folder).items()}
+    return {
+        step: tree["model"]["main"]["weight"].item() for step, tree in committed(folder).items()
+    }
 
 
 @pytest.mark.parametrize("read", ["before", "after", "never"])

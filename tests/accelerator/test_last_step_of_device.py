@@ -84,7 +84,7 @@ class Job:
 
     def halves(self) -> list:
         area = self.run.copier.area
-        return [self.read(one) for one in reversed(area.whole())]
+        return [self.read(label) for label in reversed(area.whole())]
 
     def copy(self, seconds: float = 5.0):
         """Return step and state of a copy that is made as the side thread makes it."""

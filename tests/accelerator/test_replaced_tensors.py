@@ -101,7 +101,7 @@ def test_counts_that_were_replaced_earlier_are_copied_as_of_the_devices_step(kin
         job.step()
         label = job.run.copier.copy("stall", seconds=5.0)
     state = read_shard(job.run.copier.area.view(label)).tree["optimizer"]["main"]["state"]
-    assert (label.step, [one["step"].item() for one in state.values()]) == (4, [5, 5])
+    assert (label.step, [moments["step"].item() for moments in state.values()]) == (4, [5, 5])
 
 
 @pytest.mark.parametrize("free_bytes", [1e6, 1e12])

@@ -54,18 +54,18 @@ def test_a_step_is_settled_when_the_device_of_the_tensors_has_finished_it() -> N
 def test_a_copy_lies_between_two_steps_on_all_devices_under_any_schedule() -> None:
     weights = [torch.zeros(2, device=f"{DEVICE}:{index}") for index in (2, 3)]
     device, area = prepared(*weights)
-    pairs = [(target_in(area, number), one) for number, one in enumerate(weights)]
+    pairs = [(target_in(area, number), weight) for number, weight in enumerate(weights)]
     for step in range(100):
         with Schedule(step), control.counting_waits() as waits:
-            for one in weights:
-                one.fill_(-1).fill_(step)
+            for tensor in weights:
+                tensor.fill_(-1).fill_(step)
             assert in_thread(functools.partial(device.mark().wait, 300)).result()
             in_thread(lambda: device.launch(pairs)).result()
             device.order_after_copy()
-            for one in weights:
-                one.fill_(-1)
+            for tensor in weights:
+                tensor.fill_(-1)
                 if step % 2:  # the optimizer is given every chance to overtake the copy
-                    in_thread(one.cpu).result()
+                    in_thread(tensor.cpu).result()
             in_thread(device.finish).result()
             assert [target.tolist() for target, _ in pairs] == [[step, step]] * 2
         assert causes(waits) == {}
@@ -89,7 +89,9 @@ def test_an_area_is_unpinned_when_it_is_dropped_and_can_be_pinned_again() -> Non
         assert control.pinned_bytes() == len(area.memory)
         del area
         gc.collect()
-        eventually(lambda: "outrider-pinned" not in {one.name for one in threading.enumerate()})
+        eventually(
+            lambda: "outrider-pinned" not in {thread.name for thread in threading.enumerate()}
+        )
         assert control.pinned_bytes() == 0
         area = CopyArea.private(1 << 16)
         device.prepare(area)
@@ -132,7 +134,7 @@ def test_only_the_cpu_is_taken_for_the_cpu() -> None:
     assert isinstance(device_of([torch.ones(1), torch.ones(1, device="meta")]), CpuDevice)
     for kinds in (["xla"], ["mps"], ["cuda", DEVICE]):
         with pytest.raises(SnapshotError, match=f"the model is on {' and '.join(kinds)},"):
-            device_of([SimpleNamespace(device=torch.device(one, 0)) for one in kinds])
+            device_of([SimpleNamespace(device=torch.device(kind, 0)) for kind in kinds])
 
 
 def attached(folder: Path, **options: int):

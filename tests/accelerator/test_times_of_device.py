@@ -185,8 +185,10 @@ def test_automatic_steps_time_the_forward_pass_without_a_wait() -> None:
 
 def test_frozen_parameters_are_found_without_a_wait_for_the_device() -> None:
     script = Script()
-    for one in script.model.parameters():  # with opposite signs, changes can cancel in the sum
-        torch.nn.init.ones_(one)
+    for (
+        parameter
+    ) in script.model.parameters():  # with opposite signs, changes can cancel in the sum
+        torch.nn.init.ones_(parameter)
     run = outrider.attach(model=script.model, optimizer=script.optimizer)
     script.steps(run, 2)
     script.optimizer.param_groups[0]["lr"] = 0.0

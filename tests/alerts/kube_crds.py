@@ -45,7 +45,7 @@ def crd(name: str) -> dict[str, Any]:
 def api_version(name: str) -> str:
     """Return the group and version that the server stores."""
     found = crd(name)
-    stored = next(version for version, one in found["versions"].items() if one["storage"])
+    stored = next(version for version, entry in found["versions"].items() if entry["storage"])
     return f"{found['group']}/{stored}"
 
 

@@ -51,8 +51,8 @@ class Kube:
         chain = kube_cluster.owners(kind, job, map_name(job), len(slots), queue)
         names = kube_cluster.CHAINS[kind]
         self.owners = {
-            (one["apiVersion"], f"{KINDS[name][1]}/{job}"): self._stamped(one)
-            for name, one in zip(names, chain, strict=True)
+            (owner["apiVersion"], f"{KINDS[name][1]}/{job}"): self._stamped(owner)
+            for name, owner in zip(names, chain, strict=True)
         }
         self.top, self.owner = (chain[0], chain[-1]) if chain else (None, None)
         self.kueue: FakeKueue | None = None
@@ -101,7 +101,7 @@ class Kube:
             self._bring_back(int(pod["metadata"]["labels"][INDEX]))
 
     def _bring_back(self, slot: int) -> None:
-        used = {one["spec"]["nodeName"] for one in self.pods.values()}
+        used = {pod["spec"]["nodeName"] for pod in self.pods.values()}
         free = [
             node
             for node in self.nodes
@@ -249,8 +249,8 @@ class Kube:
             case [group, version, "namespaces", "default", plural]:
                 place = (f"{group}/{version}", plural)
                 items = [
-                    one
-                    for (where, what), one in self.owners.items()
+                    owner
+                    for (where, what), owner in self.owners.items()
                     if (where, what.split("/")[0]) == place
                 ]
                 return self._page(items, request)

@@ -24,7 +24,9 @@ class FakeKueue:
         self.validate()
 
     def set(self, kind: str, on: bool, reason: str) -> None:
-        conditions = {one["type"]: one for one in self.workload["status"]["conditions"]}
+        conditions = {
+            condition["type"]: condition for condition in self.workload["status"]["conditions"]
+        }
         self.changes += 1
         conditions[kind] = {
             "type": kind,
@@ -37,7 +39,11 @@ class FakeKueue:
 
     def says(self, kind: str) -> str:
         return next(
-            (one["status"] for one in self.workload["status"]["conditions"] if one["type"] == kind),
+            (
+                condition["status"]
+                for condition in self.workload["status"]["conditions"]
+                if condition["type"] == kind
+            ),
             "",
         )
 

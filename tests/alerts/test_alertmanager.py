@@ -61,7 +61,9 @@ def picture(
 async def write(
     leader: Leader, *pictures: dict[str, Any], line: dict[str, Any] | None = None
 ) -> None:
-    writes = tuple(incident_write(one, line or {"event": one["state"]}) for one in pictures)
+    writes = tuple(
+        incident_write(picture, line or {"event": picture["state"]}) for picture in pictures
+    )
     await leader.commit(incidents=writes)
 
 
@@ -240,10 +242,10 @@ async def test_posts_updates_and_resolves_incident_with_one_notification_each(
         assert (
             await am.send(row("over", "incident.resolved", incident="i1"), time.time())
         ).outcome == "accepted"
-        await until(lambda: [one for one in pager.notified if one["status"] == "resolved"])
+        await until(lambda: [notice for notice in pager.notified if notice["status"] == "resolved"])
     finally:
         await am.close()
-    assert [one["status"] for one in pager.notified] == ["firing", "resolved"]
+    assert [notice["status"] for notice in pager.notified] == ["firing", "resolved"]
 
 
 async def test_an_incident_that_grows_is_posted_again_soon(cluster, leader, monkeypatch) -> None:
@@ -316,7 +318,7 @@ async def test_next_deliverer_repeats_alert_and_ends_one_with_old_labels(cluster
         await write(leader, picture(state="acting", subject={"node": "n2", "gpu": 3}))
 
         async def sharper() -> bool:
-            return [one["labels"].get("gpu") for one in await cluster.alerts()] == ["3"]
+            return [alert["labels"].get("gpu") for alert in await cluster.alerts()] == ["3"]
 
         await until(sharper)
     finally:
@@ -333,7 +335,7 @@ async def test_alerts_from_before_the_ledger_was_set_up_again_end(cluster, leade
             await cluster.post([{"labels": labels | {"alertname": name}}])
 
         async def only_known() -> bool:
-            return [one["labels"]["incident"] for one in await cluster.alerts()] == ["known"]
+            return [alert["labels"]["incident"] for alert in await cluster.alerts()] == ["known"]
 
         await until(only_known)
     finally:
@@ -392,8 +394,8 @@ async def test_groups_500_alerts_of_one_cause_into_one_notification(cluster, lea
     finally:
         await am.close()
     assert len(pager.notified) == 1
-    assert [one["labels"]["fault"] for one in pager.notified[0]["alerts"]] == ["switch.down"]
-    held = [one for one in await cluster.alerts() if one["status"]["inhibitedBy"]]
+    assert [alert["labels"]["fault"] for alert in pager.notified[0]["alerts"]] == ["switch.down"]
+    held = [alert for alert in await cluster.alerts() if alert["status"]["inhibitedBy"]]
     assert len(held) == 500
 
 
@@ -407,13 +409,13 @@ async def test_node_alert_inhibits_alerts_of_its_own_gpus_only(cluster, pager) -
     )
 
     async def seen() -> bool:
-        return sum(len(one["alerts"]) for one in pager.notified) >= 2
+        return sum(len(notice["alerts"]) for notice in pager.notified) >= 2
 
     await until(seen, 15)
     notified = {
         (alert["labels"]["fault"], alert["labels"]["node"])
-        for one in pager.notified
-        for alert in one["alerts"]
+        for notice in pager.notified
+        for alert in notice["alerts"]
     }
     assert notified == {("node.lost", "n1"), ("gpu.fallen_off_bus", "n2")}
 
@@ -424,8 +426,10 @@ async def test_a_job_that_turns_out_to_stand_pages_again(cluster, leader, pager)
     stands["why"] = "Its restart was refused"
 
     def summaries() -> list[str]:
-        alerts = (alert for one in pager.notified for alert in one["alerts"])
-        return [one["annotations"]["summary"] for one in alerts if "incident" in one["labels"]]
+        alerts = (alert for notice in pager.notified for alert in notice["alerts"])
+        return [
+            alert["annotations"]["summary"] for alert in alerts if "incident" in alert["labels"]
+        ]
 
     am = sender(cluster, leader)
     await am.open()
@@ -436,7 +440,9 @@ async def test_a_job_that_turns_out_to_stand_pages_again(cluster, leader, pager)
         await cluster.post([rule_alert("gpu.fallen_off_bus", node="n2", gpu="0", job="llm")])
         await write(leader, hang | {"standstills": {"llm": stands}, "stood": "limit"})
         await am.send(row("second", "incident.confirmed", incident="i1"), time.time())
-        await until(lambda: any(one.startswith("Job llm is down") for one in summaries()), 15)
+        await until(
+            lambda: any(summary.startswith("Job llm is down") for summary in summaries()), 15
+        )
     finally:
         await am.close()
     assert not summaries()[0].startswith("Job llm is down")
@@ -467,7 +473,9 @@ async def test_only_a_critical_alert_inhibits_a_critical_one(cluster) -> None:
     await cluster.post(alerts)
 
     async def inhibited() -> set[tuple[str, str]]:
-        held = [one["labels"] for one in await cluster.alerts() if one["status"]["inhibitedBy"]]
+        held = [
+            alert["labels"] for alert in await cluster.alerts() if alert["status"]["inhibitedBy"]
+        ]
         return {(labels["cluster"], labels["alertname"]) for labels in held}
 
     async def settled() -> bool:
@@ -540,8 +548,8 @@ async def test_rules_notify_without_deliverer(cluster, pager, tmp_path) -> None:
     def notified(status: str) -> list[str]:
         return [
             alert["labels"]["node"]
-            for one in pager.notified
-            for alert in one["alerts"]
+            for notice in pager.notified
+            for alert in notice["alerts"]
             if alert["labels"]["alertname"] == "OutriderNodeLost" and alert["status"] == status
         ]
 
@@ -566,7 +574,7 @@ async def test_strict_mode_routes_by_names_with_a_hyphen(cluster) -> None:
         [{"labels": common | {"job": job, "owner": owner}} for job, owner in owners.items()]
     )
     routed = {
-        one["labels"]["job"]: sorted(receiver["name"] for receiver in one["receivers"])
-        for one in await cluster.alerts()
+        alert["labels"]["job"]: sorted(receiver["name"] for receiver in alert["receivers"])
+        for alert in await cluster.alerts()
     }
     assert routed == {"own": ["sre", "team-vision"], "other": ["sre"], "try-out.1": ["nobody"]}

@@ -66,8 +66,8 @@ def texts(value: object) -> Iterator[str]:
     if isinstance(value, str):
         yield value
     elif isinstance(value, dict | list):
-        for one in value.values() if isinstance(value, dict) else value:
-            yield from texts(one)
+        for item in value.values() if isinstance(value, dict) else value:
+            yield from texts(item)
 
 
 async def notify(folder, address: str, sent: Page) -> None:
@@ -119,7 +119,7 @@ async def test_mail_has_no_markup_of_a_name(tmp_path, option: str) -> None:
     with mock.patch.object(smtplib, "SMTP") as server:
         await notify(tmp_path, f"mailto://user:pass@mail.invalid{option}", page(NAME))
     mail = message_from_string(server.return_value.sendmail.call_args.args[2])
-    parts = {one.get_content_type(): one.get_payload(decode=True) for one in mail.walk()}
+    parts = {part.get_content_type(): part.get_payload(decode=True) for part in mail.walk()}
     assert b"example.org" in parts["text/html" if option else "text/plain"]
     assert b"<a href" not in parts.get("text/html", b"")
 
@@ -128,4 +128,6 @@ async def test_mail_has_no_markup_of_a_name(tmp_path, option: str) -> None:
 def test_redaction_leaves_no_command_with_broken_quotes(name: str) -> None:
     text = _redacted(restart_advice(name, "", f"maintenance of {name}"), Redactor())
     commands = re.findall(r"`(outrider [^`]*)", text)
-    assert [shlex.split(one)[-1] for one in commands] == ([] if "token" in name else [name] * 2)
+    assert [shlex.split(command)[-1] for command in commands] == (
+        [] if "token" in name else [name] * 2
+    )

@@ -54,7 +54,7 @@ async def test_a_scheduler_gets_the_orders():
 
 
 def test_a_target_is_made_with_the_sites_name():
-    assert [one.name for one in senders("siren")] == ["x of site"]
+    assert [sender.name for sender in senders("siren")] == ["x of site"]
 
 
 @pytest.mark.parametrize(

@@ -83,7 +83,9 @@ async def test_from_a_lost_gpu_back_to_service(site: SlurmSite, traces: list[byt
     assert await client.send([Signal(t=time.monotonic(), kind="xid", node="gpu1", gpu=0, value=79)])
 
     def trace_of(fault: str) -> dict[str, Any]:
-        return site.until(lambda: next((one for one in map(spans_of, traces) if fault in one), {}))
+        return site.until(
+            lambda: next((spans for spans in map(spans_of, traces) if fault in spans), {})
+        )
 
     spans = trace_of("gpu.fallen_off_bus")
     root = spans.pop("gpu.fallen_off_bus")
@@ -103,4 +105,6 @@ async def test_from_a_lost_gpu_back_to_service(site: SlurmSite, traces: list[byt
     assert "restart" in trace_of("job.planned_stop") and site.restarts(job) == 2
 
     site.slurm.scontrol("update", "NodeName=gpu1", "State=DRAIN", "Reason=NHC: no /scratch")
-    site.until(lambda: any("NHC: no /scratch" in one.explanation for one in site.confirmed()))
+    site.until(
+        lambda: any("NHC: no /scratch" in incident.explanation for incident in site.confirmed())
+    )

@@ -118,7 +118,11 @@ async def test_release_reverts_quarantine(
         {"key": "outrider.dev/quarantined", "value": "node.lost", "effect": "NoSchedule"},
     ]
     assert node["metadata"]["annotations"]["outrider.dev/fence"] == "5"
-    (condition,) = [one for one in node["status"]["conditions"] if one["type"] == "OutriderHealthy"]
+    (condition,) = [
+        condition
+        for condition in node["status"]["conditions"]
+        if condition["type"] == "OutriderHealthy"
+    ]
     assert (condition["status"], condition["reason"]) == ("False", "NodeLost")
     await scheduler.release(order(6, node="n2"))
     node = kube.nodes["n2"]

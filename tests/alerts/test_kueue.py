@@ -192,7 +192,7 @@ async def test_reports_intended_eviction_once_and_others_never(watch, reason, wo
     kube.evict(reason)
     for _ in range(3):
         await made.once(FOLDER, 1.0)
-    assert [(one.kind, one.job, one.data) for one in received.signals] == (
+    assert [(signal.kind, signal.job, signal.data) for signal in received.signals] == (
         [("process_exit", "j1", {"reason": word})] if word else []
     )
 
@@ -209,7 +209,7 @@ async def test_numbers_next_attempt_after_eviction(watch, start) -> None:
     kube.evict("Preempted")
     await made.once(FOLDER, 1.0)
     assert kube.maps["outrider-ranks-j1"]["data"]["OUTRIDER_ATTEMPT"] == "3"
-    numbers = [int(one.id.rpartition("/")[2]) for one in received.signals]
+    numbers = [int(signal.id.rpartition("/")[2]) for signal in received.signals]
     assert numbers == sorted(set(numbers)), (
         "a witness drops what it has seen, and takes what is new"
     )

@@ -41,7 +41,7 @@ def blocks(language: str) -> list[str]:
     """Return the code blocks of the section that says how to set both up."""
     section = PAGE.read_text().partition("## Set up Prometheus and Alertmanager\n")[2]
     found = re.findall(rf"```{language}\n(.*?)```", section.partition("\n## ")[0], re.S)
-    return [re.sub(r"(?m)^ +", "", one) for one in found]
+    return [re.sub(r"(?m)^ +", "", match) for match in found]
 
 
 def rule_patterns(text: str) -> list[str]:
@@ -49,7 +49,7 @@ def rule_patterns(text: str) -> list[str]:
     found = []
     for inline, lines in re.findall(r"rule_files:[ \t]*(?:\[([^\]]*)\]|((?:\n[ \t]*- .*)+))", text):
         found += inline.split(",") if inline else re.findall(r"- (.*)", lines)
-    return [one.partition(" #")[0].strip(" \t'\"") for one in found]
+    return [match.partition(" #")[0].strip(" \t'\"") for match in found]
 
 
 def shipped_texts() -> list[Path]:
@@ -202,16 +202,18 @@ async def test_documented_setup_notifies_receiver(
 
         def notified() -> set[str]:
             return {
-                alert["labels"]["alertname"] for one in pager.notified for alert in one["alerts"]
+                alert["labels"]["alertname"]
+                for notice in pager.notified
+                for alert in notice["alerts"]
             }
 
         await until(lambda: notified() >= {"OutriderBrake", "OutriderTest"}, 60)
         groups = (await get(f"http://{prometheus}/api/v1/rules"))["data"]["groups"]
         assert {Path(group["file"]).name for group in groups} == {"outrider.rules.yml"}
         targets = (await get(f"http://{prometheus}/api/v1/targets"))["data"]["activeTargets"]
-        assert [one["health"] for one in targets] == ["up"] * 4, targets
+        assert [target["health"] for target in targets] == ["up"] * 4, targets
         alerts = await get(f"http://{alertmanager}/api/v2/alerts")
-        held = [one["labels"]["alertname"] for one in alerts if one["status"]["inhibitedBy"]]
+        held = [alert["labels"]["alertname"] for alert in alerts if alert["status"]["inhibitedBy"]]
         assert held == [], "a test alert holds back no other"
     finally:
         site.stop()

@@ -75,8 +75,8 @@ def test_a_rank_that_ends_during_the_restart_is_a_fault_at_once(site: SlurmSite)
     (site.out / "die-at-start.2").touch()
     assert_protected(site, number)
     site.wait_for_steps(number, 3)
-    site.until(lambda: all(one.state == "resolved" for one in site.confirmed()))
-    assert sorted(one.subject.rank for one in site.confirmed()) == [1, 2]
+    site.until(lambda: all(incident.state == "resolved" for incident in site.confirmed()))
+    assert sorted(incident.subject.rank for incident in site.confirmed()) == [1, 2]
     assert site.restarts(number) == 2
     assert_protected(site, number, 3)
     assert "error in monitoring" not in (site.folder / "log" / f"llm-{number}.out").read_text()
@@ -93,7 +93,7 @@ def test_a_job_is_cancelled_while_it_recovers_and_its_name_is_used_again(site: S
     first = train(site)
     assert_protected(site, first)
     site.cancel_all()
-    site.until(lambda: all(one.state == "resolved" for one in site.confirmed()))
+    site.until(lambda: all(incident.state == "resolved" for incident in site.confirmed()))
     assert_protected(site, train(site, "llm", 2))  # on fewer nodes
 
 
@@ -166,7 +166,9 @@ def test_a_hang_names_its_rank_and_its_restart_is_no_new_fault(site: SlurmSite, 
     else:
         (site.out / "load-hangs.2").touch()
     site.wait_for_steps(number, 2)
-    assert [(one.fault, one.subject.rank) for one in site.confirmed()] == [(fault, 2)]
+    assert [(incident.fault, incident.subject.rank) for incident in site.confirmed()] == [
+        (fault, 2)
+    ]
     assert_protected(site, number, 2, "impatient")
 
 
@@ -176,7 +178,9 @@ def test_a_lost_node_costs_one_restart_and_the_job_can_be_submitted_again(site: 
     with site.outage(node):
         site.wait_for_steps(number, 2)
         found = site.confirmed()
-        assert [one.fault for one in found] == ["node.lost"], [one.explanation for one in found]
+        assert [incident.fault for incident in found] == ["node.lost"], [
+            incident.explanation for incident in found
+        ]
         moved = (site.restarts(number), site.ranks(number, 2)[2][1])
         assert moved == (1, site.nodes[-1]), site.story()
         assert site.status().out_of_service[node].fault == "node.lost"
@@ -194,7 +198,7 @@ def test_an_outage_hides_no_lost_node_and_ends_although_witnesses_restart(site: 
         assert site.wait_for("node.lost").subject.node == "gpu2"
         assert site.wait_for("domain.lost").state != "resolved"
         site.restart_witnesses()
-    site.until(lambda: all(one.state == "resolved" for one in site.confirmed()))
+    site.until(lambda: all(incident.state == "resolved" for incident in site.confirmed()))
     assert_protected(site, number)
 
 
@@ -204,7 +208,7 @@ def test_agents_with_the_same_pids_share_a_mount(site: SlurmSite) -> None:
         site.processes.end(f"agent-{node}")
         site.processes.start_agent(node, "unshare", "--pid", "--kill-child", "--mount-proc")
     site.until(lambda: site.steps(number) > 45)
-    assert not [one for one in site.confirmed() if one.fault.startswith("storage.")]
+    assert not [incident for incident in site.confirmed() if incident.fault.startswith("storage.")]
     assert_protected(site, number)
 
 

@@ -50,7 +50,7 @@ async def test_only_a_node_that_passed_its_check_is_released(
 ) -> None:
     assert (await repair(leader, then=then, check=check)).outcome == outcome
     assert Path("resets").read_text() == "n2 0000:3b:00.0\n"
-    assert any(one.kind == "release" for one in await leader.ledger.controls()) is released
+    assert any(control.kind == "release" for control in await leader.ledger.controls()) is released
 
 
 @pytest.mark.parametrize(

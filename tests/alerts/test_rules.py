@@ -107,7 +107,7 @@ def test_alerts_ignore_another_site_in_the_same_prometheus(tmp_path: Path) -> No
     expected = [{"labels": '{alertname="OutriderBrake",brake="mass"}', "value": 1}]
     test = {
         "interval": "1m",
-        "input_series": [{"series": one, "values": "1x5"} for one in series],
+        "input_series": [{"series": name, "values": "1x5"} for name in series],
         "promql_expr_test": [{"expr": fired, "eval_time": "4m", "exp_samples": expected}],
     }
     (tmp_path / "test.yml").write_text(dump({"rule_files": ["rules.yml"], "tests": [test]}, "test"))
@@ -120,7 +120,7 @@ def test_unit_tests_detect_missing_for(written: Path) -> None:
     path = written / "outrider.rules.yml"
     path.write_text(path.read_text().replace('for: "1m"', 'for: "0s"'))
     tests = unit_tests(path.name, "cluster", AlertsConfig())
-    tests["tests"] = [one for one in tests["tests"] if "jitter" in one["name"]]
+    tests["tests"] = [case for case in tests["tests"] if "jitter" in case["name"]]
     (written / "jitter.yml").write_text(dump(tests, "test"))
     done = subprocess.run(
         [promtool, "test", "rules", "jitter.yml"],

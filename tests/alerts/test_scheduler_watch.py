@@ -23,7 +23,9 @@ def council(monkeypatch):
 
 async def view_after_a_turn(leader, slurm):
     await watch.SchedulerWatch(leader.ledger, slurm.adapter(), 60.0).once()
-    (control,) = (one for one in await leader.ledger.controls() if one.kind == SCHEDULER_VIEW)
+    (control,) = (
+        control for control in await leader.ledger.controls() if control.kind == SCHEDULER_VIEW
+    )
     return msgspec.json.decode(control.body, type=SchedulerView)
 
 

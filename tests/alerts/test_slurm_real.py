@@ -320,7 +320,7 @@ async def test_reasons_of_others_are_reported_until_they_end(
     sent = []
 
     async def send(signals) -> bool:
-        sent.append({one.node: (one.value, one.text) for one in signals})
+        sent.append({signal.node: (signal.value, signal.text) for signal in signals})
         return True
 
     reader = ReportReader("slurm", lambda: read_slurm(scheduler._target), send)
@@ -418,7 +418,7 @@ async def test_slurm_chooses_where_the_first_choice_does_not_fit(
             "update", f"NodeName={good}", "AvailableFeatures=slow", "ActiveFeatures=slow"
         )
         await until(
-            lambda: all(slurm.state(one).startswith("IDLE") for one in ("gpu0", "gpu3")), 90
+            lambda: all(slurm.state(node).startswith("IDLE") for node in ("gpu0", "gpu3")), 90
         )
 
 

@@ -65,7 +65,7 @@ def test_a_suspended_job_gets_no_incident_and_is_watched_after_its_resume() -> N
     run_beside_slurm(cluster, slurm_job("SUSPENDED", cluster.now), 300)
     assert cluster.changes() == []
     run_beside_slurm(cluster, slurm_job("RUNNING", cluster.now), 100)
-    assert [one.action for one in cluster.actions()][-1] == "restart"
+    assert [action.action for action in cluster.actions()][-1] == "restart"
 
 
 def test_a_suspension_that_ended_before_the_question_does_not_count_as_a_hang() -> None:
@@ -95,7 +95,7 @@ def test_a_hang_is_withdrawn_when_slurm_answers_late() -> None:
     assert cluster.confirmed() == ["job.hang"]
     run_beside_slurm(cluster, slurm_job("SUSPENDED", 10.0), 120)
     assert not cluster.council.open
-    assert "restart" not in [one.action for one in cluster.actions()]
+    assert "restart" not in [action.action for action in cluster.actions()]
 
 
 def test_a_job_that_was_suspended_with_its_witnesses_does_not_hang() -> None:
@@ -123,7 +123,7 @@ async def test_slurm_is_asked_once_for_each_question(leader) -> None:
     await reporter.once()
     await reporter.once()
     assert api.asked == [17, 18]
-    assert [(one.job, one.value, one.data) for one in sent] == [
+    assert [(signal.job, signal.value, signal.data) for signal in sent] == [
         ("j1", "suspended", {"launch": "17", "ran_s": 0})
     ]
 

@@ -271,7 +271,7 @@ def test_explain_suggests_similar_entries_and_exits_with_1(text: str, near: str)
     assert (
         result.return_value == 1
         and answer["unknown"] == text
-        and near in [one["say"] for one in answer["near"]]
+        and near in [entry["say"] for entry in answer["near"]]
     ), answer
     shown = CliRunner().invoke(explain, [text], standalone_mode=False)
     assert shown.return_value == 1 and f"outrider explain {near} " in shown.output

@@ -48,8 +48,10 @@ def test_error_in_a_running_job_comes_before_later_messages(line: str) -> None:
     fault = first_fault(line)
     assert not fault.startswith("job.")
     # The rules rank entries by these fields, so one entry of each kind is enough.
-    kinds = {(one.forms, one.vagueness, one.before_steps): one for one in OF_THE_JOB}
-    assert [one.name for one in kinds.values() if first_fault(line, one.examples[0]) != fault] == []
+    kinds = {(entry.forms, entry.vagueness, entry.before_steps): entry for entry in OF_THE_JOB}
+    assert [
+        entry.name for entry in kinds.values() if first_fault(line, entry.examples[0]) != fault
+    ] == []
 
 
 STORE = "torch.distributed.DistNetworkError: The client socket has timed out after 60s"

@@ -126,7 +126,7 @@ def test_site_adds_and_changes_entries(tmp_path: Path, text: str, answer: list) 
     arguments = ["--json", "--config", str(tmp_path / "site.toml"), "-"]
     done = CliRunner().invoke(inspect, arguments, input=text, standalone_mode=False)
     found = [json.loads(line) for line in done.stdout.splitlines()]
-    assert [(one["fault"], one["data"].get("advice")) for one in found] == answer
+    assert [(finding["fault"], finding["data"].get("advice")) for finding in found] == answer
     assert done.return_value == len(answer)
 
 

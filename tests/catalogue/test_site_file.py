@@ -73,7 +73,7 @@ def test_an_error_in_any_section_is_reported_in_one_line(
     site = tmp_path / "site.toml"
     site.write_text(text)
     done = outrider(
-        *(trace if one == "TRACE" else one for one in COMMANDS[command]), "--config", str(site)
+        *(trace if word == "TRACE" else word for word in COMMANDS[command]), "--config", str(site)
     )
     assert done.returncode == 2 and done.stdout == ""
     assert (

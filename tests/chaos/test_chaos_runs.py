@@ -178,7 +178,11 @@ def test_each_invariant_catches_a_planted_bug(
     plant(monkeypatch)
     monkeypatch.setattr(run, "RECOVERY_SECONDS", 40.0)
     results = (play_virtual(make_plan(seed), config) for seed in (likely_seed, *range(1, 201)))
-    caught = (one for one in results if invariant in {found.invariant for found in one.violations})
+    caught = (
+        result
+        for result in results
+        if invariant in {found.invariant for found in result.violations}
+    )
     first = next(caught, None)
     assert first is not None
     print(f"{plant.__name__}: caught by seed {first.plan.seed}")

@@ -122,7 +122,9 @@ PUT_BACK = [
 def test_a_fault_that_is_put_back_is_found(tmp_path, monkeypatch, plant, invariant, seed):
     assert not play_week(make_story(seed), tmp_path).violations
     plant(monkeypatch)
-    assert invariant in {one.invariant for one in play_week(make_story(seed), tmp_path).violations}
+    assert invariant in {
+        violation.invariant for violation in play_week(make_story(seed), tmp_path).violations
+    }
 
 
 def test_a_failed_week_is_shrunk_to_the_events_that_it_needs():

@@ -42,21 +42,25 @@ def as_bash_reads(commands: list[str]) -> list[list[str]]:
     script = "outrider() { printf '%s\\0' \"$@\"; printf '\\1'; }\n" + "\n".join(commands)
     done = subprocess.run(["bash"], input=script.encode(), capture_output=True, timeout=60)
     assert done.stderr == b""
-    return [os.fsdecode(one).split("\0")[:-1] for one in done.stdout.split(b"\1")[:-1]]
+    return [os.fsdecode(output).split("\0")[:-1] for output in done.stdout.split(b"\1")[:-1]]
 
 
 def test_a_shell_reads_each_name_as_it_was_also_with_escapes_for_a_chat() -> None:
     names = [*NAMES, "caf\udce9"]
     commands = [f"outrider {quote(name)}" for name in names]
-    assert all(one.isprintable() and "`" not in one and "  " not in one for one in commands)
-    escaped = [without_characters(one, "<@]") for one in commands]
+    assert all(
+        command.isprintable() and "`" not in command and "  " not in command for command in commands
+    )
+    escaped = [without_characters(command, "<@]") for command in commands]
     assert set("".join(escaped)).isdisjoint("<@]")
     assert as_bash_reads(commands) == as_bash_reads(escaped) == [[name] for name in names]
 
 
 def test_the_advice_for_a_job_reaches_that_job() -> None:
     advice = [restart_advice(name, "", f"maintenance of {name}") for name in NAMES]
-    read = as_bash_reads([one[1:-1] for text in advice for one in COMMAND_IN_TEXT.findall(text)])
+    read = as_bash_reads(
+        [command[1:-1] for text in advice for command in COMMAND_IN_TEXT.findall(text)]
+    )
     for name, first, second in zip(NAMES, read[::2], read[1::2], strict=True):
         assert maintenance.make_context(first[0], first[1:]).params["name"] == name
         assert restart.make_context(second[0], second[1:]).params["job"] == name
@@ -89,7 +93,9 @@ def test_a_terminal_does_not_break_a_command(
 def test_the_console_builds_the_same_commands(tmp_path: Path) -> None:
     if not (browser := shutil.which("chromium")):
         pytest.skip("Chromium is not installed")
-    cases = [(one, name) for one in ("outrider restart JOB", "sacct -j JOB") for name in NAMES]
+    cases = [
+        (template, name) for template in ("outrider restart JOB", "sacct -j JOB") for name in NAMES
+    ]
     script = (CONSOLE / "commands.js").read_text().replace("export ", "")
     data = json.dumps(cases).replace("<", "\\u003c")
     filled = f"{data}.map(([command, job]) => fillIn(command, {{ job }}))"
@@ -126,7 +132,7 @@ def with_gaps(node: ast.AST) -> str:
 
 def built_by_hand(source: str) -> Iterator[str]:
     tree = ast.parse(source)
-    docstrings = {one.value for one in ast.walk(tree) if isinstance(one, ast.Expr)}
+    docstrings = {node.value for node in ast.walk(tree) if isinstance(node, ast.Expr)}
     for node in ast.walk(tree):
         if node not in docstrings and (found := _WITH_A_VALUE.search(with_gaps(node))):
             yield found[0]
@@ -155,5 +161,5 @@ def test_no_command_is_built_without_the_functions_that_quote() -> None:
         for command in built_by_hand(path.read_text())
     ]
     for path in CONSOLE.glob("*.js"):
-        found += [(path.name, one) for one in _WITH_A_VALUE.findall(path.read_text())]
+        found += [(path.name, match) for match in _WITH_A_VALUE.findall(path.read_text())]
     assert found == [], "use outrider.shell_commands, or commands.js in the console"

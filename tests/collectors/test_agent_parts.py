@@ -64,8 +64,8 @@ def test_empty_page_gives_no_signal() -> None:
 
 
 def test_reports_step_once_with_known_figures_only() -> None:
-    one = reporter()
-    signals = one.update(cell(5, loss=2.5, grad_norm=None), SideCell(), 11.0)
+    progress = reporter()
+    signals = progress.update(cell(5, loss=2.5, grad_norm=None), SideCell(), 11.0)
     assert kinds(signals) == [("step", 5), ("phase", "train")]
     assert signals[0].data == {
         "attempt": 3,
@@ -81,41 +81,41 @@ def test_reports_step_once_with_known_figures_only() -> None:
         2,
         "page",
     )
-    assert one.update(cell(5), SideCell(), 12.0) == []
+    assert progress.update(cell(5), SideCell(), 12.0) == []
 
 
 def test_limits_rate_of_fast_steps_and_keeps_the_last() -> None:
-    one = reporter(step_seconds=1.0)
+    progress = reporter(step_seconds=1.0)
     steps_sent = []
     for tick in range(40):  # a step and a read every 0.1 s
         steps_sent += [
             value
             for kind, value in kinds(
-                one.update(cell(min(tick, 25), progress=tick), SideCell(), tick / 10)
+                progress.update(cell(min(tick, 25), progress=tick), SideCell(), tick / 10)
             )
             if kind == "step"
         ]
     assert steps_sent == [0, 9, 19, 25]  # one per second; slightly early counts
-    assert not one.pending
+    assert not progress.pending
 
 
 def test_reports_changes_of_phase_and_situation() -> None:
-    one = reporter()
-    one.update(cell(5), SideCell(), 10.0)
-    assert kinds(one.update(cell(5, phase="checkpoint", progress=2), SideCell(), 11.0)) == [
+    progress = reporter()
+    progress.update(cell(5), SideCell(), 10.0)
+    assert kinds(progress.update(cell(5, phase="checkpoint", progress=2), SideCell(), 11.0)) == [
         ("phase", "checkpoint")
     ]
-    (stalled,) = one.update(
+    (stalled,) = progress.update(
         cell(5, phase="checkpoint", progress=2), SideCell(situation="stalled", labels=(5, -1)), 12.0
     )
     assert (stalled.data["situation"], stalled.data["copies"]) == ("stalled", [5])
 
 
 def test_reports_progress_within_a_phase_every_second() -> None:
-    one = reporter()
-    one.update(cell(5, phase="eval"), SideCell(), 10.0)
+    progress = reporter()
+    progress.update(cell(5, phase="eval"), SideCell(), 10.0)
     moved = [
-        one.update(cell(5, phase="eval", progress=n), SideCell(), 10.0 + n / 10)
+        progress.update(cell(5, phase="eval", progress=n), SideCell(), 10.0 + n / 10)
         for n in range(2, 22)
     ]
     assert sum(len(signals) for signals in moved) == 2
@@ -124,10 +124,10 @@ def test_reports_progress_within_a_phase_every_second() -> None:
 @settings(deadline=None)
 @given(steps=st.lists(st.integers(-1, 50), max_size=30))
 def test_reported_steps_only_increase_until_the_phase_init(steps: list[int]) -> None:
-    one = reporter(0.0)
+    progress = reporter(0.0)
     last = -1
     for index, step in enumerate(steps):
-        for kind, value in kinds(one.update(cell(step), SideCell(), 10.0 + index)):
+        for kind, value in kinds(progress.update(cell(step), SideCell(), 10.0 + index)):
             if (kind, value) == ("phase", "init"):
                 assert step < last
                 last = -1
@@ -286,7 +286,7 @@ def rank(**fields: object) -> RankIdentity:
 class Assignment:
     """The result of `SlotTable.assign`."""
 
-    def __init__(self, table: SlotTable, one: RankIdentity) -> None:
+    def __init__(self, table: SlotTable, identity: RankIdentity) -> None:
         self.slot: Slot | None = None
         self.reason = ""
 
@@ -294,7 +294,7 @@ class Assignment:
             self.slot = slot
             self.reason = reason
 
-        table.assign(one, done)
+        table.assign(identity, done)
 
 
 def test_reuses_slot_and_replaces_it_for_a_newer_attempt(tmp_path: Path) -> None:
@@ -340,8 +340,8 @@ def test_ranks_that_ask_at_once_get_half_of_the_nodes_free_memory(
     for slot in range(8):
         table.assign(rank(slot=slot, rank=slot, copy_bytes=1 << 20), lambda *_: None)
     assert len(table) == 3
-    for one in table:
-        one.remove()
+    for held in table:
+        held.remove()
 
 
 def test_refuses_more_slots_than_allowed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -453,7 +453,7 @@ def test_memory_that_a_dead_job_left_announces_no_job(make_site: Callable[..., S
         first.wait(10)
     site.start()
     witness.first("process_exit")
-    assert {one.id for one in witness.signals if one.kind == "job"} == {announced.id}
+    assert {signal.id for signal in witness.signals if signal.kind == "job"} == {announced.id}
 
 
 def test_spools_signals_to_disk_while_no_witness_answers(make_site: Callable[..., Site]) -> None:

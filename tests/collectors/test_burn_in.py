@@ -45,6 +45,10 @@ def test_verdict(
         "[agent]\ncollect = false\ncollectors = { kmsg = true, nvml = true, ports = true }\n"
         f"[collectors]\n{node.toml()}"
     )
-    found = [one for one in run_burn_in(read_config(path), "n1", load, 0) if one.check == "burn-in"]
-    assert {one.state for one in found} == {state}, found
-    assert text in " ".join(one.text for one in found)
+    found = [
+        result
+        for result in run_burn_in(read_config(path), "n1", load, 0)
+        if result.check == "burn-in"
+    ]
+    assert {result.state for result in found} == {state}, found
+    assert text in " ".join(result.text for result in found)

@@ -54,7 +54,7 @@ class Sources:
         self.node = EmulatedNode(folder / "node", gpus=2, ports=2, exporter=True)
         self.ras = FakeRas(stuck_seconds=2 * WAIT_SECONDS)
         self.proc, self.logs, self.flight, self.board, self.mount = (
-            folder / one for one in ("proc", "logs", "flight", "tb", "mount")
+            folder / name for name in ("proc", "logs", "flight", "tb", "mount")
         )
         for made in (self.logs, self.flight, self.board, self.mount):
             made.mkdir()
@@ -276,7 +276,7 @@ class Run:
         assert signal.text is None or len(signal.text) < 20_000
 
 
-@pytest.mark.parametrize("break_sources", BREAKS, ids=lambda one: one.__name__)
+@pytest.mark.parametrize("break_sources", BREAKS, ids=lambda kind: kind.__name__)
 @pytest.mark.parametrize("name", sorted(POINTS))
 def test_collector_survives_and_recovers_from_broken_sources(
     name: str, break_sources: Break, sources: Sources
@@ -293,7 +293,7 @@ def test_collector_survives_and_recovers_from_broken_sources(
     assert not isinstance(after[-1], CollectorError), after
 
 
-@pytest.mark.parametrize("break_sources", BREAKS, ids=lambda one: one.__name__)
+@pytest.mark.parametrize("break_sources", BREAKS, ids=lambda kind: kind.__name__)
 @pytest.mark.parametrize("name", sorted(POINTS))
 def test_collector_survives_a_start_with_broken_sources(
     name: str, break_sources: Break, sources: Sources
@@ -318,7 +318,7 @@ def test_wall_clock_steps_do_not_affect_readings(
         outcome = run.read()
         assert not isinstance(outcome, CollectorError)
         kinds.append(
-            {one.kind for one in outcome.signals} if isinstance(outcome, Readings) else set()
+            {signal.kind for signal in outcome.signals} if isinstance(outcome, Readings) else set()
         )
     run.collector.close()
     assert all(later <= kinds[0] | kinds[1] for later in kinds[2:])

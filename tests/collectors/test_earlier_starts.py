@@ -36,11 +36,13 @@ def test_no_copy_of_an_earlier_submission_is_written_for_the_same_attempt(tmp_pa
         )
 
     table = SlotTable(tmp_path, "b")
-    for one in (rank(1, "1"), rank(3, "2")):
-        table.assign(one, lambda slot, _: setattr(slot, "ended", True))
+    for identity in (rank(1, "1"), rank(3, "2")):
+        table.assign(identity, lambda slot, _: setattr(slot, "ended", True))
     written = []
     monkeypatch.setattr(lost_ranks, "has_copy", lambda _: True)
-    monkeypatch.setattr(LostRankWriter, "_start", lambda _, one, *__: not written.append(one.slot))
+    monkeypatch.setattr(
+        LostRankWriter, "_start", lambda _, identity, *__: not written.append(identity.slot)
+    )
     partner = Mock(kept=lambda _: [(rank(0, "2"), tmp_path), (rank(2, "1"), tmp_path)])
     manager(table, partner).execute(Order(number=1, id="a", order="publish", job="j", attempt=13))
     assert sorted(written) == [0, 3]

@@ -94,7 +94,7 @@ def test_agent_uses_less_than_60_mib(
         )
     )
     group = [site.processes[-1].pid]
-    for folder in sorted(Path("/proc").iterdir(), key=lambda one: (len(one.name), one.name)):
+    for folder in sorted(Path("/proc").iterdir(), key=lambda path: (len(path.name), path.name)):
         if folder.name.isdecimal():
             try:
                 parent = int((folder / "stat").read_text().rpartition(")")[2].split()[1])

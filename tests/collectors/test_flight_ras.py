@@ -297,7 +297,7 @@ def communicator(size: int, missing: int) -> dict:
 def test_ranks_within_a_smaller_communicator_are_not_reported(
     server: FakeRas, tmp_path: Path, sizes: tuple[int, ...], rank: int | None
 ) -> None:
-    server.answer = json.dumps({"communicators": [communicator(one, one - 1) for one in sizes]})
+    server.answer = json.dumps({"communicators": [communicator(size, size - 1) for size in sizes]})
     ras = make_ras(server, tmp_path)
     ras.on_update(suspect("j1"))
     (signal,) = ras.read(1.0).signals
@@ -344,13 +344,18 @@ def test_a_large_job_is_asked_for_text(server: FakeRas, tmp_path: Path) -> None:
 
 
 def test_reads_its_own_ranks_among_many_dumps(bench: Bench) -> None:
-    ranks = [LocalRank(job="j1", rank=one, slot=one, attempt=1, pid=1) for one in range(504, 512)]
+    ranks = [
+        LocalRank(job="j1", rank=number, slot=number, attempt=1, pid=1)
+        for number in range(504, 512)
+    ]
     bench.collector.on_update(RankUpdate(ranks=ranks))
     bench.read()
     for rank in range(512):
         (bench.dumps / f"trace_{rank}").write_bytes(pickle.dumps(DUMP))
     signals = [signal for _ in range(4) for signal in bench.read()]
-    assert [(one.job, one.rank) for one in signals] == [("j1", one.rank) for one in ranks]
+    assert [(signal.job, signal.rank) for signal in signals] == [
+        ("j1", rank.rank) for rank in ranks
+    ]
 
 
 def test_a_late_node_alone_causes_no_dumps(bench: Bench) -> None:
@@ -401,7 +406,7 @@ def test_finds_the_launchers_pipe_and_dump_if_they_are_the_users(
     os.close(reader)
     Path(variables["TORCH_FR_DUMP_TEMP_FILE"] + "0").write_bytes(pickle.dumps(DUMP))
     signals = flight.read(2.0).signals + flight.read(3.0).signals
-    assert [(one.job, one.rank) for one in signals] == [("j1", 0)] * is_own
+    assert [(signal.job, signal.rank) for signal in signals] == [("j1", 0)] * is_own
 
 
 def test_finds_ras_on_the_port_that_the_launcher_holds(launched, tmp_path: Path) -> None:

@@ -169,12 +169,12 @@ class Node:
     def end(self, name: str, and_process: subprocess.Popen[bytes] | None = None) -> None:
         pid = int((self.folder / name).read_text())
         (self.folder / f"{name}.end").touch()
-        for one in (pid, *([and_process.pid] if and_process else [])):
-            until(lambda one=one: process_state(one) in ("", "Z"))
+        for process_id in (pid, *([and_process.pid] if and_process else [])):
+            until(lambda awaited=process_id: process_state(awaited) in ("", "Z"))
         self.read()
 
     def exits(self) -> list[object]:
-        return [one.value for one in self.signals if one.kind == "process_exit"]
+        return [signal.value for signal in self.signals if signal.kind == "process_exit"]
 
 
 @pytest.fixture

@@ -153,7 +153,7 @@ def test_agents_with_the_same_pids_do_not_share_a_file(
     mount.mkdir()
     context = make_context(Path("/state"), mounts=mounts(mount))
     nodes = [msgspec.structs.replace(context, node=f"n{number}") for number in range(4)]
-    collectors = [Storage(one, CallTracker()) for one in nodes]
+    collectors = [Storage(context, CallTracker()) for context in nodes]
     names = {collector._file_name for collector in collectors}
     assert len(names) == 4
     (mount / collectors[0]._file_name).write_text("left by a probe that was killed")

@@ -280,8 +280,12 @@ def test_hostile_user_does_not_affect_other_users_ranks(
         witness.order(number=1, id="o", order="copy")  # to every job
         witness.wait(lambda _: progress_page.read_command(memory, 0))
     assert agent.poll() is None
-    assert not [one for one in witness.signals if one.job != "own" and FORGED in repr(one)]
-    assert not [one for one in witness.signals if one.kind == "process_exit" and one.value == 1]
+    assert not [
+        signal for signal in witness.signals if signal.job != "own" and FORGED in repr(signal)
+    ]
+    assert not [
+        signal for signal in witness.signals if signal.kind == "process_exit" and signal.value == 1
+    ]
 
 
 @pytest.mark.real
@@ -302,7 +306,7 @@ def test_new_connections_give_a_launcher_no_new_rate(make_site: Callable[..., Si
         allowed = EVENTS_BURST + EVENTS_PER_SECOND * (time.monotonic() - began)
         ranks.hello("last")
         witness.first("job", job="last")
-    assert 0 < sum(one.job == "j" for one in witness.signals) <= allowed
+    assert 0 < sum(signal.job == "j" for signal in witness.signals) <= allowed
 
 
 @pytest.mark.real

@@ -82,5 +82,7 @@ def test_a_busy_witness_has_more_time_than_a_silent_machine(monkeypatch) -> None
 def test_prometheus_parser_reads_back_any_sample(job: str, value: float) -> None:
     page = MetricsPage(0.0)
     page.sources.append(lambda: [metric_family("outrider_job_loss", [({"job": job}, value)])])
-    ((sample,),) = (one.samples for one in text_string_to_metric_families(page.render().decode()))
+    ((sample,),) = (
+        family.samples for family in text_string_to_metric_families(page.render().decode())
+    )
     assert (sample.labels, repr(float(sample.value))) == ({"job": job}, repr(value))

@@ -91,7 +91,7 @@ def read_jobs(
     made.on_update(update or RankUpdate())
     outcome = made.read(100.0)
     assert isinstance(outcome, Readings)
-    return made, [one for one in outcome.signals if one.kind == "job"]
+    return made, [signal for signal in outcome.signals if signal.kind == "job"]
 
 
 class _NoEvents:
@@ -225,7 +225,7 @@ def test_reads_environment_again_after_exec(
         "\0".join(f"{name}={value}" for name, value in ELASTIC.items())
     )
     outcome = collector.read(110.0)
-    assert isinstance(outcome, Readings) and [one.job for one in outcome.signals] == ["run7"]
+    assert isinstance(outcome, Readings) and [signal.job for signal in outcome.signals] == ["run7"]
 
 
 def test_reads_pod_uid_from_cgroup() -> None:
@@ -315,9 +315,11 @@ def test_tracks_slots_and_restarts_of_a_real_torchrun_job(
             for collector in collectors:
                 outcome = collector.read(now)
                 assert isinstance(outcome, Readings)
-                exits.extend(one for one in outcome.signals if one.kind == "process_exit")
+                exits.extend(sent for sent in outcome.signals if sent.kind == "process_exit")
                 for part in (
-                    one for one in outcome.signals if one.kind == "job" and one.job == torchrun.name
+                    sent
+                    for sent in outcome.signals
+                    if sent.kind == "job" and sent.job == torchrun.name
                 ):
                     whole = roll.add(part)
                     if whole is not None and isinstance(whole.value, int) and whole.value >= wanted:
@@ -331,6 +333,6 @@ def test_tracks_slots_and_restarts_of_a_real_torchrun_job(
     os.kill(victim.pid, signal.SIGKILL)
     again = look(time.monotonic() + 120.0, int(first.value or 0) + 1)
     assert len(again.data["slots"]) == 4
-    assert any(one.rank == victim.rank and "attempt" not in one.data for one in exits)
+    assert any(signal.rank == victim.rank and "attempt" not in signal.data for signal in exits)
     for collector in collectors:
         collector.close()

@@ -36,9 +36,9 @@ class Bench:
         )
 
     def read(self, name: str, **labels: str) -> float | None:
-        for one in self.metrics.families():
-            for found, value in one.samples:
-                if one.name == name.removesuffix("_total") and labels.items() <= found.items():
+        for family in self.metrics.families():
+            for found, value in family.samples:
+                if family.name == name.removesuffix("_total") and labels.items() <= found.items():
                     return value
         return None
 
@@ -114,7 +114,9 @@ def test_bounds_number_of_jobs_and_removes_ended_ones() -> None:
     for number in range(JOBS_MAX + 3):
         bench.now += 1.0
         bench.observe("process_exit", None, job=f"j{number}")
-    (exits,) = (one for one in bench.metrics.families() if one.name == "outrider_job_exits")
+    (exits,) = (
+        family for family in bench.metrics.families() if family.name == "outrider_job_exits"
+    )
     assert len(exits.samples) == JOBS_MAX
     bench.now += ENDED_SECONDS + 1
     assert list(bench.metrics.families()) == []

@@ -155,4 +155,4 @@ def test_a_process_with_the_name_of_a_launchers_job_is_not_reported(node: Shared
     for rank in ranks:
         rank.kill()
     node.witness.first("process_exit", job="own")
-    assert [one for one in node.witness.signals if one.job == "j"] == []
+    assert [signal for signal in node.witness.signals if signal.job == "j"] == []

@@ -115,12 +115,12 @@ def wait_for(collector: Kmsg, bus: int, seconds: float = 40.0) -> list[Signal]:
     """Return all XIDs up to and including that of `bus`."""
     found: list[Signal] = []
     until = time.monotonic() + seconds
-    while not any(one.pci == pci(bus) for one in found):
+    while not any(signal.pci == pci(bus) for signal in found):
         assert time.monotonic() < until, f"not received: {found}"
         select.select([collector.fileno()], [], [], 0.2)
         outcome = collector.read(time.monotonic())
         assert isinstance(outcome, Readings)
-        found += [one for one in outcome.signals if one.kind == "xid"]
+        found += [signal for signal in outcome.signals if signal.kind == "xid"]
         collector.on_delivered()
     return found
 
@@ -131,7 +131,7 @@ def test_follows_journal_and_continues_after_a_restart(
     """At once while it is followed; after a restart what came meanwhile, and nothing twice."""
     first = journal.collector()
     write(0xE1)
-    (xid,) = [one for one in wait_for(first, 0xE1) if one.pci == pci(0xE1)]
+    (xid,) = [signal for signal in wait_for(first, 0xE1) if signal.pci == pci(0xE1)]
     assert xid.value == 79
     first.read(time.monotonic() + 1e6)  # what the rate limiter still held
     first.on_delivered()
@@ -139,7 +139,7 @@ def test_follows_journal_and_continues_after_a_restart(
     write(0xE2)
     second = journal.collector()
     found = wait_for(second, 0xE2)
-    assert pci(0xE1) not in {one.pci for one in found}
+    assert pci(0xE1) not in {signal.pci for signal in found}
     second.close()
 
 
@@ -165,5 +165,5 @@ def test_ignores_records_written_by_processes(journal: Journal) -> None:
         select.select([strict.fileno()], [], [], 0.2)
         outcome = strict.read(time.monotonic())
         assert isinstance(outcome, Readings)
-        assert not any(one.pci == pci(0xE3) for one in outcome.signals)
+        assert not any(signal.pci == pci(0xE3) for signal in outcome.signals)
     strict.close()

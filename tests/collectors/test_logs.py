@@ -77,7 +77,9 @@ def test_reports_errors_of_the_catalogue_and_of_the_site(bench: Bench) -> None:
     bench.start(catalogue=CatalogueSection(message={"lease": lease}))
     bench.read()
     bench.write("j1/rank3.log", "the lease ran out\nRuntimeError: CUDA out of memory\n")
-    assert [(one.kind, one.job, one.rank, one.data["message"]) for one in bench.read()] == [
+    assert [
+        (signal.kind, signal.job, signal.rank, signal.data["message"]) for signal in bench.read()
+    ] == [
         ("rank_error", "j1", 3, "lease"),
         ("rank_error", "j1", 3, "cuda_out_of_memory"),
     ]
@@ -93,7 +95,7 @@ def test_reports_last_words_until_their_file_goes_on(bench: Bench) -> None:
     bench.write("j1/rank3.log", "loading\n" * 10)
     assert bench.read() == []
     bench.write("j1/rank3.log", "loading\n")
-    assert [(one.rank, one.data["withdrawn"]) for one in bench.read()] == [(3, True)]
+    assert [(signal.rank, signal.data["withdrawn"]) for signal in bench.read()] == [(3, True)]
 
 
 def test_reports_watchdog_timeout_with_job_and_rank(bench: Bench) -> None:
@@ -126,7 +128,9 @@ def test_reads_the_files_of_a_container_runtime(bench: Bench, form: str) -> None
     bench.read()
     for _ in range(2):
         bench.write("j1/rank3.log", AROUND_LINES[form]([WATCHDOG]))
-        assert [(one.kind, one.rank) for one in bench.read()] == [("collective_timeout", 3)]
+        assert [(signal.kind, signal.rank) for signal in bench.read()] == [
+            ("collective_timeout", 3)
+        ]
 
 
 def test_ignores_content_before_the_first_start(bench: Bench) -> None:
@@ -275,7 +279,7 @@ def test_follows_its_own_ranks_among_too_many_files_and_says_so(
     bench.collector.on_update(RankUpdate())
     for rank in range(8):
         bench.write(f"j1/rank{rank}.log", error)
-    assert {one.rank for one in bench.read()} == set(range(8))
+    assert {signal.rank for signal in bench.read()} == set(range(8))
     bench.read(2 * logs_module.OWN_FILES_SECONDS)
     assert bench.page["outrider_rank_log_files"] == 8
     assert capsys.readouterr().err.count("match more than 8 files") == 1

@@ -118,10 +118,13 @@ def test_reports_changed_nvlink_with_previous_values(bench: Bench) -> None:
     bench.read()
     bench.gpus.set(2, nvlink5__down=1)
     links = bench.of(bench.read(), "nvlink")
-    assert [(one.gpu, one.link, one.data["down"]) for one in links] == [(2, 5, 0), (2, 5, 1)]
+    assert [(signal.gpu, signal.link, signal.data["down"]) for signal in links] == [
+        (2, 5, 0),
+        (2, 5, 1),
+    ]
     bench.gpus.set(2, nvlink7__replay=900, field52=900)
     links = bench.of(bench.read(), "nvlink")
-    assert [(one.link, one.data["replay"]) for one in links] == [(7, 0), (7, 900)]
+    assert [(signal.link, signal.data["replay"]) for signal in links] == [(7, 0), (7, 900)]
 
 
 def test_names_throttle_reasons(bench: Bench) -> None:
@@ -143,7 +146,7 @@ def test_reports_serial_numbers_and_versions_once_an_hour(bench: Bench) -> None:
         "driver": "570.124.06",
     }
     later = [bench.of(bench.read(1800.0), "gpu_count")[0] for _ in range(2)]
-    assert ["gpus" in one.data for one in later] == [False, True]
+    assert ["gpus" in signal.data for signal in later] == [False, True]
 
 
 def test_reports_xid_event_once(bench: Bench) -> None:
@@ -239,9 +242,9 @@ def judged(bench: Bench, readings: int, engine: Engine | None = None) -> set[tup
             engine.observe(signal, bench.now)
         engine.advance(bench.now + 2)
     return {
-        (one.fault, one.subject.gpu, one.response)
-        for one in engine.suspicions.by_key.values()
-        if one.verdict == "faulty" and one.fault.startswith(("gpu.", "node.fabric"))
+        (suspicion.fault, suspicion.subject.gpu, suspicion.response)
+        for suspicion in engine.suspicions.by_key.values()
+        if suspicion.verdict == "faulty" and suspicion.fault.startswith(("gpu.", "node.fabric"))
     }
 
 
@@ -266,7 +269,7 @@ def test_a_gpu_that_answers_with_errors_is_a_fault(
     bench: Bench, engine: Engine, code: int, readings: int, fault: str | None
 ) -> None:
     bench.gpus.set(3, broken=code)
-    assert {one[0] for one in judged(bench, readings, engine)} == {fault} - {None}
+    assert {verdict[0] for verdict in judged(bench, readings, engine)} == {fault} - {None}
     assert {key[1] for key in bench.page if key[0] == "outrider_gpu_power_watts"} == set("0124567")
     bench.gpus.set(3, broken=0)
     assert judged(bench, 2, engine) == set()

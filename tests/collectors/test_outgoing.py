@@ -44,14 +44,14 @@ class Node:
                     data |= self.last if gpu == 7 else {}
                     self.out.add(Signal(t=self.now, kind="gpu_state", gpu=gpu, data=data))
             self.out.flush(self.now)
-        return [one.t for one in self.sent if one.gpu == 0]
+        return [signal.t for signal in self.sent if signal.gpu == 0]
 
 
 @pytest.mark.parametrize(("reads_summaries", "signals"), [(True, 100), (False, 800)])
 def test_a_healthy_node_sends_its_steps_and_a_reading_a_minute(reads_summaries, signals):
     node = Node(reads_summaries)
     assert len(node.run(600)) == 10
-    assert sum(one.kind != "gpu_state" for one in node.sent) == signals
+    assert sum(signal.kind != "gpu_state" for signal in node.sent) == signals
 
 
 @pytest.mark.parametrize(
@@ -79,7 +79,7 @@ def test_every_reading_with_a_sign_of_trouble_is_sent_and_its_end(sign, world):
 def test_every_reading_after_the_last_step_is_sent(seconds, world):
     node = Node().join(world)
     node.run(seconds)
-    before = [one.t for one in node.sent if one.gpu == 0]
+    before = [signal.t for signal in node.sent if signal.gpu == 0]
     last_step = node.now // 6 * 6
     node.trains = False
     node.all = {"util": 0}
@@ -105,7 +105,7 @@ def test_a_refresh_that_falls_between_two_gpus_sends_both():
     for gpu, t in enumerate((1064.9, 1065.1)):
         node.out.add(Signal(t=t, kind="gpu_state", gpu=gpu, data=node.all))
         node.out.flush(t)
-    assert [one.gpu for one in node.sent] == [0, 1]
+    assert [signal.gpu for signal in node.sent] == [0, 1]
 
 
 def test_a_node_that_has_long_been_idle_sends_a_reading_a_minute():
@@ -123,7 +123,7 @@ def test_a_bad_loss_and_an_exit_follow_the_steps_before_them():
     node.step(2, loss=math.nan)
     node.step(3)
     node.out.add(Signal(t=node.now, kind="process_exit"))
-    assert [one.kind for one in node.sent] == ["steps", "step", "step", "process_exit"]
+    assert [signal.kind for signal in node.sent] == ["steps", "step", "step", "process_exit"]
 
 
 @pytest.mark.parametrize("on_disk", [False, True])
@@ -145,7 +145,7 @@ def test_a_fault_does_not_wait_behind_a_backlog_of_steps(tmp_path, on_disk):
         spool = make()
     for _ in range(2):  # what is sent again is counted once
         batch = spool.next_batch("w1", count_max=500, bytes_max=1 << 20, wait_seconds=0.0)
-    values = [msgspec.msgpack.decode(one.body, type=Signal).value for one in batch]
+    values = [msgspec.msgpack.decode(entry.body, type=Signal).value for entry in batch]
     assert values == [7, 999, 999, 79]
     assert spool.shed == 2001 - len(values)
 
@@ -174,7 +174,7 @@ def repeat(node, minutes, kind, **data):
     for _ in range(minutes // 5):
         node.now += 300
         node.out.add(Signal(t=node.now, kind=kind, gpu=0, source="nvml", data=data))
-    return [one.data for one in node.sent]
+    return [signal.data for signal in node.sent]
 
 
 def test_a_counter_that_stays_is_sent_once_an_hour_and_after_a_witness_was_lost():

@@ -437,7 +437,7 @@ def test_a_forged_area_neither_stops_other_jobs_nor_fills_memory(tmp_path, room,
     refused = msgspec.structs.replace(pair.rank, job="a", snapshots="x" * 70_000)
     path.with_suffix(".json").write_bytes(msgspec.json.encode(refused))
     pair.sender.send_new()
-    assert all(one.stat().st_size <= 5000 for one in (tmp_path / "n1/partner").iterdir())
+    assert all(path.stat().st_size <= 5000 for path in (tmp_path / "n1/partner").iterdir())
     pair.copy(4, b"state")
     pair.sender.send_new()
     assert pair.kept() == {4: b"state"}

@@ -132,7 +132,7 @@ def test_unused_port_is_reported_only_if_in_the_fleet(tmp_path: Path) -> None:
         ),
         CallTracker(),
     )
-    assert [one[:2] for one in links(made.read(0.0))] == [("mlx5_0", "down"), ("eth0", "up")]
+    assert [link[:2] for link in links(made.read(0.0))] == [("mlx5_0", "down"), ("eth0", "up")]
 
 
 def test_sends_error_counters_while_they_grow_and_once_after(tree: Tree, ports: Ports) -> None:
@@ -250,7 +250,7 @@ def test_reports_real_link_down_at_once(pair: str) -> None:
     )
     assert ports.supported() is None
     until = time.monotonic() + 3.0
-    while (pair, "up") not in [one[:2] for one in links(ports.read(time.monotonic()))]:
+    while (pair, "up") not in [link[:2] for link in links(ports.read(time.monotonic()))]:
         assert time.monotonic() < until
         time.sleep(0.05)
     assert "peer_ifindex" in read_statistics(pair)
@@ -319,7 +319,7 @@ def test_a_card_that_moves_into_a_pod_is_not_down(
     shutil.rmtree(tmp_path / folder)
     if not has_driver:
         (card / "driver").rmdir()
-    assert [one[1] for one in links(made.read(2.0))] == [state]
+    assert [link[1] for link in links(made.read(2.0))] == [state]
     made.close()
 
 
@@ -327,7 +327,7 @@ def test_a_virtual_function_is_not_watched(tmp_path: Path) -> None:
     tree = Tree(tmp_path)
     (with_card(tree, "class/net/eth0") / "physfn").mkdir()
     made = collector(tree)
-    assert {one[0] for one in links(made.read(0.0))} == {"mlx5_0", "mlx5_1"}
+    assert {link[0] for link in links(made.read(0.0))} == {"mlx5_0", "mlx5_1"}
     made.close()
 
 
@@ -351,7 +351,10 @@ def responses(tree: Tree, ports: Ports, name: str, nics: list[str], readings: in
             tree.count(nic, "hw_counters", **{name: 5000 * turn})
         for signal in ports.read(10.0 * turn).signals:
             engine.observe(signal, 10.0 * turn)
-    return {(one.subject.nic, one.response) for one in engine.suspicions.by_key.values()}
+    return {
+        (suspicion.subject.nic, suspicion.response)
+        for suspicion in engine.suspicions.by_key.values()
+    }
 
 
 def test_the_retries_after_a_peers_death_do_not_page(tree: Tree, ports: Ports) -> None:
@@ -367,8 +370,8 @@ def test_counters_of_queues_do_not_push_out_those_that_rules_use(tree: Tree, por
     assert not _is_of_link("rx0_ecn_mark") and _is_of_link("rx_ecn_mark")
     tree.count("mlx5_0", "counters", **{f"other_{number}": 0 for number in range(100)})
     shown = {
-        one.labels.get("counter")
-        for one in ports.read(0.0).samples
-        if one.labels.get("nic") == "mlx5_0"
+        sample.labels.get("counter")
+        for sample in ports.read(0.0).samples
+        if sample.labels.get("nic") == "mlx5_0"
     }
     assert "local_ack_timeout_err" in shown

@@ -265,7 +265,11 @@ class Bench:
         self.now += seconds
         outcome: Outcome = self.collector.read(self.now)
         assert isinstance(outcome, Readings)
-        return [one for one in outcome.signals if str(one.job).startswith(("odjob", "slurm-odjob"))]
+        return [
+            signal
+            for signal in outcome.signals
+            if str(signal.job).startswith(("odjob", "slurm-odjob"))
+        ]
 
     def wait(self, find: Callable[[], list[Signal]]) -> list[Signal]:
         until = time.monotonic() + 20
@@ -365,7 +369,7 @@ def test_few_nodes_list_all_ranks_of_a_large_slurm_job(bench: Bench, rank, lists
     (report,) = bench.read()
     assert len(report.data.get("nodes", ())) == 1250 * lists
     if not lists:
-        assert [one for one, _ in report.data["members"]] == [rank] and report.data["listed"]
+        assert [member for member, _ in report.data["members"]] == [rank] and report.data["listed"]
     assert "slots" not in report.data and bench.read() == []
 
 

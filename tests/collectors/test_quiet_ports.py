@@ -45,15 +45,19 @@ def sent(signals, *, is_upgraded=True):
     out = OutgoingSignals(new.append, lambda: is_upgraded, 0.85)
     for signal in signals:
         out.add(signal)
-        found += [arriving(one, signal.t) for one in new]
+        found += [arriving(reading, signal.t) for reading in new]
         new.clear()
     return found
 
 
 def votes(signals):
     engine = Engine(Fleet(nodes=(Node(node="n1"),)), Policy(), "w1", ("w1",))
-    decisions = [one for signal in signals for one in engine.observe(signal, signal.t)]
-    return [(one.t, one.fault, one.response) for one in decisions if isinstance(one, Vote)]
+    decisions = [decision for signal in signals for decision in engine.observe(signal, signal.t)]
+    return [
+        (decision.t, decision.fault, decision.response)
+        for decision in decisions
+        if isinstance(decision, Vote)
+    ]
 
 
 @pytest.mark.parametrize(("is_upgraded", "count"), [(True, 2), (False, 720)])
@@ -72,7 +76,7 @@ def test_a_fault_gets_the_same_votes_at_the_same_times(counter, seed):
 
 
 def test_readings_that_arrive_together_after_an_outage_are_no_high_rate():
-    late = [arriving(one, 2000 + one.t / 1e5) for one in readings([BUSY] * 10)]
+    late = [arriving(signal, 2000 + signal.t / 1e5) for signal in readings([BUSY] * 10)]
     assert votes(late) == []
 
 
@@ -86,11 +90,13 @@ def test_the_usual_rates_are_below_all_that_the_rule_judges():
 def test_an_overloaded_witness_judges_only_the_first_and_the_newest_reading_of_each_port():
     judged = []
     idle_seconds = 0
-    queue = RoutineQueue(lambda _, one: judged.append(one), lambda: len(judged) + idle_seconds)
-    signals = [replace(one, nic=nic) for one in readings([BUSY] * 5) for nic in ("a", "b")]
+    queue = RoutineQueue(
+        lambda _, signal: judged.append(signal), lambda: len(judged) + idle_seconds
+    )
+    signals = [replace(signal, nic=nic) for signal in readings([BUSY] * 5) for nic in ("a", "b")]
     for signal in signals:
         queue.add("n1", signal)
     idle_seconds = 100
     queue.advance()
-    newest = [(one.nic, one.data["observed_s"]) for one in judged[1:]]
+    newest = [(signal.nic, signal.data["observed_s"]) for signal in judged[1:]]
     assert (newest, queue.shed) == ([("b", 1000), ("a", 1010), ("a", 1040), ("b", 1040)], 5)

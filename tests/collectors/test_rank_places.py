@@ -38,7 +38,7 @@ class Node:
     def kinds(self, after_seconds=ATTACH_SECONDS):
         self.now += after_seconds
         self.out.flush(self.now)
-        kinds = ["part" if one.source == "launcher" else one.kind for one in self.sent]
+        kinds = ["part" if signal.source == "launcher" else signal.kind for signal in self.sent]
         self.sent.clear()
         return kinds
 
@@ -66,7 +66,10 @@ def test_a_rank_that_ends_at_once_was_still_reported():
     node.slots[3].ended = True
     node.reporter.report(node.now)
     node.out.close(node.now)
-    assert [len(one.data["members"]) for one in node.sent[1:] if one.kind == "job"] == [8, 7]
+    assert [len(signal.data["members"]) for signal in node.sent[1:] if signal.kind == "job"] == [
+        8,
+        7,
+    ]
 
 
 def test_a_small_job_is_reported_at_once():

@@ -64,9 +64,10 @@ def test_a_node_sends_each_place_once(make_site: Callable[..., Site], tmp_path) 
             rank.kill()
             rank.communicate()
     functions = {
-        tuple(one["ranks"]): [frame.split()[0] for frame in one["frames"]] for one in data["places"]
+        tuple(location["ranks"]): [frame.split()[0] for frame in location["frames"]]
+        for location in data["places"]
     }
-    assert {one["ranks"][0]: one["passed"] for one in data["devices"]} == {0: 3, 1: 2}
+    assert {device["ranks"][0]: device["passed"] for device in data["devices"]} == {0: 3, 1: 2}
     assert functions == {
         (0, 1): ["read", "waits", "<module>"],
         (2,): ["keeps_the_lock", "<module>"],

@@ -246,8 +246,8 @@ def test_accepts_links_of_root_and_several_agents(tmp_path: Path) -> None:
     )
     with pytest.raises(InputError, match="another agent of node 'n1'"):
         Folders(section, "n1")
-    for one in both:
-        one.close()
+    for end in both:
+        end.close()
 
 
 @as_root

@@ -26,7 +26,7 @@ def test_passes_on_one_report_a_second_for_each_job_and_the_last_one() -> None:
             progress.add(Signal(t=eighth / 8, kind="snapshot", job=job, rank=eighth % 8))
     for now in (2.5, 3.0, 4.0, 5.0):
         progress.flush(now)
-    assert [one.t for one in sent if one.job == "a"] == [0.0, 1.0, 2.0, 19 / 8]
+    assert [signal.t for signal in sent if signal.job == "a"] == [0.0, 1.0, 2.0, 19 / 8]
     assert len(sent) == 8
 
 
@@ -37,7 +37,7 @@ def test_a_rank_that_needs_the_disk_is_not_hidden_by_its_neighbours() -> None:
         data = {} if rank == 3 else {"in_memory": True}
         progress.add(Signal(t=rank / 10, kind="snapshot", job="a", rank=rank, data=data))
     progress.flush(1.0)
-    assert [one.rank for one in sent] == [0, 3]
+    assert [signal.rank for signal in sent] == [0, 3]
 
 
 def test_steps_that_begin_again_are_forwarded_after_the_phase_init() -> None:
@@ -49,7 +49,7 @@ def test_steps_that_begin_again_are_forwarded_after_the_phase_init() -> None:
             TrainerCell(step=step, phase="train", phase_ns=1, progress=step), SideCell(), now
         )
     ]
-    assert [one.value for one in signals] == [40, "train", "init", 1, "train", 2]
+    assert [signal.value for signal in signals] == [40, "train", "init", 1, "train", 2]
 
 
 def test_a_rank_whose_memory_cannot_be_reserved_gets_a_slot_without_copies(
@@ -98,7 +98,7 @@ def test_a_rank_that_ends_after_the_order_has_its_copy_written_once(
         clock.advance(4.0)
     slot.ended = True
     assert [writer.write_newly_lost(), writer.write_newly_lost()] == [written, 0]
-    assert [one.args[-1] for one in started.call_args_list] == [order] * written
+    assert [call.args[-1] for call in started.call_args_list] == [order] * written
 
 
 def test_the_writer_of_a_lost_rank_counts_as_writing_while_it_runs(
@@ -125,9 +125,9 @@ def test_the_writer_of_a_lost_rank_counts_as_writing_while_it_runs(
             running.clear()
         ranks.poll()
         clock.advance(0.5)
-    assert [(one.t, one.job, one.data["state"], one.data["fence"]) for one in sent] == [
-        (t, "j", "writing", 7) for t in (0.0, 1.0, 2.0)
-    ]
+    assert [
+        (signal.t, signal.job, signal.data["state"], signal.data["fence"]) for signal in sent
+    ] == [(t, "j", "writing", 7) for t in (0.0, 1.0, 2.0)]
 
 
 def test_a_rank_whose_memory_is_being_reserved_holds_up_no_poll(

@@ -110,7 +110,7 @@ def test_bounds_disk_usage(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> N
         entry = signal(number)
         spool.add(entry)
         with spool._changed:
-            fresh = [one for one in spool._memory if one.number > spool._stored]
+            fresh = [entry for entry in spool._memory if entry.number > spool._stored]
         spool._write(fresh)
     spool._remove_segments(0)
     assert spool.disk_bytes() <= 1_200

@@ -110,7 +110,7 @@ def train(site: Site, script: str, **variables: str) -> tuple[list[Signal], str]
     """Run two ranks; return the signals at the witness, and the launcher's messages."""
     site.start()
     witness = site.witnesses[0]
-    witness.wait(lambda one: one.heartbeats, 60.0)
+    witness.wait(lambda witness: witness.heartbeats, 60.0)
     (site.folder / "train.py").write_text(script)
     options = ["--nproc-per-node=2", "--rdzv-id=llm", "--max-restarts=0"]
     done = subprocess.run(
@@ -129,15 +129,17 @@ def train(site: Site, script: str, **variables: str) -> tuple[list[Signal], str]
 def test_plain_loop_has_steps_times_and_evaluations(make_site: Callable[..., Site]) -> None:
     policy = '[site]\nmode = "act"\n[policy.jobs.llm]\nhang_seconds = 300'
     signals, messages = train(make_site(extra=policy), PLAIN)
-    steps = [one for one in signals if one.kind == "step"]
+    steps = [signal for signal in signals if signal.kind == "step"]
 
     def usual(name: str, rank: int) -> float:
-        return median(one.data[name] for one in steps if one.rank == rank and name in one.data)
+        return median(
+            signal.data[name] for signal in steps if signal.rank == rank and name in signal.data
+        )
 
-    assert max(one.value for one in steps) == 15
+    assert max(signal.value for signal in steps) == 15
     assert usual("compute_s", 0) < 0.2 <= usual("compute_s", 1)
     assert usual("data_s", 0) >= 0.05
-    assert any(one.kind == "phase" and one.value == "eval" for one in signals)
+    assert any(signal.kind == "phase" and signal.value == "eval" for signal in signals)
     assert messages.count("the time-out of gloo (200 s) fires too early") == 1
     assert "seconds=360" in messages
 
@@ -148,10 +150,10 @@ def test_loss_that_a_framework_logs_is_reported(
 ) -> None:
     script = {"lightning": LIGHTNING, "transformers": TRANSFORMERS}[framework]
     signals, _ = train(make_site(), script, **only_framework(framework))
-    assert {one.data["loss"] for one in signals if "loss" in one.data} == {2.5}
+    assert {signal.data["loss"] for signal in signals if "loss" in signal.data} == {2.5}
 
 
 def test_hooks_leave_unusual_scripts_alone(make_site: Callable[..., Site]) -> None:
     signals, messages = train(make_site(), UNUSUAL)
-    assert any(one.data.get("loss") == 2.5 for one in signals), messages
+    assert any(signal.data.get("loss") == 2.5 for signal in signals), messages
     assert "SIGTERM is not handled" not in messages

@@ -326,5 +326,5 @@ def test_maintenance_counts_if_it_ends_the_vm_soon(pages, tmp_path, provider, an
     collector = Provider(context, CallTracker())
     signals = collector.read(0.0).signals
     collector.close()
-    assert [one.data["event"] for one in signals] == events
-    assert all(2000 < one.value <= 3600 for one in signals)
+    assert [signal.data["event"] for signal in signals] == events
+    assert all(2000 < signal.value <= 3600 for signal in signals)

@@ -45,4 +45,4 @@ def test_only_a_running_rank_that_does_not_connect_is_idle(tmp_path, what, phase
         _, later = loop.call_at.call_args.args
         later()
         process.kill()
-    assert [one.value for one in sent if one.kind == "phase"] == phases
+    assert [signal.value for signal in sent if signal.kind == "phase"] == phases

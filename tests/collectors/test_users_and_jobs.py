@@ -42,7 +42,7 @@ def test_an_old_process_that_takes_a_running_jobs_name_is_no_rank() -> None:
     environment = {"OUTRIDER_JOB": "j", "RANK": "0"}
     own = Process(20, 1, 500, "python", environment, user=1000)
     forged = Process(10, 1, 5, "python", environment, user=1001)
-    assert [one.pid for one in select_ranks([forged, own], known={20})] == [20]
+    assert [process.pid for process in select_ranks([forged, own], known={20})] == [20]
 
 
 @pytest.mark.parametrize(("parent", "selected"), [(1, 10), (10, 20)])
@@ -53,7 +53,7 @@ def test_another_users_torchrun_workers_replace_only_their_ancestors(
     task = Process(10, 1, 5, "python", slurm, user=1000)
     torchrun = slurm | {"RANK": "0", "TORCHELASTIC_RUN_ID": "x"}
     worker = Process(20, parent, 9, "python", torchrun, user=1001)
-    assert [one.pid for one in select_ranks([task, worker])] == [selected]
+    assert [process.pid for process in select_ranks([task, worker])] == [selected]
 
 
 def test_a_process_with_the_name_of_a_failed_job_gives_no_right_to_it(tmp_path: Path) -> None:

@@ -79,7 +79,9 @@ def test_values_outside_the_documented_range_are_rejected(
     struct = STRUCTS[header]
     fields = {field.name: field for field in msgspec.structs.fields(struct)}
     number = fields[key].type
-    required = {name: 1 if one.type is int else "x" for name, one in fields.items() if one.required}
+    required = {
+        name: 1 if field.type is int else "x" for name, field in fields.items() if field.required
+    }
     load_struct(required, struct, "outrider.toml")
     for value in (low - 0.001 if number is float else low - 1, high + 1):
         with pytest.raises(ConfigError, match=key):

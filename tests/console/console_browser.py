@@ -37,7 +37,7 @@ class User:
 
     def find(self, selector: str, seconds: float = 15.0) -> Any:
         return WebDriverWait(self.browser, seconds, 0.05).until(
-            lambda one: one.find_element(By.CSS_SELECTOR, selector)
+            lambda driver: driver.find_element(By.CSS_SELECTOR, selector)
         )
 
     def count(self, selector: str) -> int:

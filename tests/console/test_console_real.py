@@ -187,9 +187,9 @@ def violations(browser: Any) -> list[str]:
     found, passed = found
     assert "color-contrast" in passed  # axe-core did check the page
     return [
-        f"{one['id']}: {node['target']} {node.get('failureSummary', '')}"
-        for one in found
-        for node in one["nodes"]
+        f"{violation['id']}: {node['target']} {node.get('failureSummary', '')}"
+        for violation in found
+        for node in violation["nodes"]
     ]
 
 
@@ -350,7 +350,7 @@ def test_operator_can_approve_acknowledge_dismiss_and_pause(
     for title, kind in words.items():
         operator.press(kind.replace("_", "-"), f"because {kind}")
         operator.sees(f"sent: {title}")
-        (control,) = [one for one in stage.controls() if one.kind == kind]
+        (control,) = [control for control in stage.controls() if control.kind == kind]
         assert control.key == ("n00001" if kind == "maintenance" else ONE)
         assert (control.origin.who, control.origin.reason) == ("ada", f"because {kind}")
     operator.go("#/outrider").sees("Pause all actions")
@@ -358,7 +358,7 @@ def test_operator_can_approve_acknowledge_dismiss_and_pause(
     assert operator.sees("All actions are paused.")
     operator.press("resume", "done")
     operator.sees("Pause all actions")
-    assert not [one for one in stage.controls() if one.kind == "pause"]
+    assert not [control for control in stage.controls() if control.kind == "pause"]
     operator.press("reset-brake", "the power is back")
     operator.sees("sent: Reset the brake")
     assert operator.console_errors() == []
@@ -376,7 +376,7 @@ def test_operator_can_release_node_and_set_maintenance(operator: User, stage: Co
     operator.go("#/job/llama").sees("Job llama")
     operator.press("maintenance", "a new data set")
     operator.sees("sent: Maintenance")
-    found = {(one.kind, one.key) for one in stage.controls()}
+    found = {(control.kind, control.key) for control in stage.controls()}
     assert {("release", "n00001"), ("maintenance", "llama")} <= found and (
         "maintenance",
         "n00001",
@@ -479,7 +479,7 @@ def test_connects_to_another_witness_after_failure(operator: User, stage: Consol
     operator.go(f"#/incident/{ONE}").sees("What happens next")
     operator.press("ack", "from the other side")
     operator.sees("sent: Acknowledge")
-    assert [one.key for one in stage.controls() if one.kind == "ack"] == [ONE]
+    assert [control.key for control in stage.controls() if control.kind == "ack"] == [ONE]
     stage.stop_witness(1)
     assert operator.sees("The witness does not answer.")
     operator.screenshot("all-died")
@@ -557,7 +557,7 @@ def test_job_page_names_the_slow_rank_and_restarts_after_confirmation(
     assert operator.sees("Ends all 128 ranks of llama") and stage.controls() == []
     operator.find("#send-restart").click()
     operator.sees("sent: Restart")
-    assert [(one.kind, one.key) for one in stage.controls()] == [("restart", "llama")]
+    assert [(control.kind, control.key) for control in stage.controls()] == [("restart", "llama")]
     operator.go("#/node/n00001").sees("GPU temperature")
     assert operator.count(".plot canvas") == 3 + 4, "a gauge that was never read has no chart"
     operator.go("#/").find("#find").send_keys("r002")

@@ -120,14 +120,16 @@ def test_stream_sends_state_then_changes(stage: ConsoleSite) -> None:
             and len(first["states"]) == 40
             and first["states"][1] == "l"
         )
-        assert [one["incident"] for one in first["incidents"]] == [make_incident(1)["incident"]]
+        assert [incident["incident"] for incident in first["incidents"]] == [
+            make_incident(1)["incident"]
+        ]
         assert "evidence" not in first["incidents"][0]
         stage.put(make_incident(2, state="suspected"))
         while not (message := stream.next())["incidents"]:
             pass
-        assert [one["state"] for one in message["incidents"]] == ["suspected"] and message[
-            "states"
-        ] == [[2, "s"]]
+        assert [incident["state"] for incident in message["incidents"]] == [
+            "suspected"
+        ] and message["states"] == [[2, "s"]]
     with Stream(stage.urls[1], OPERATOR) as other:
         assert other.next()["hello"]["role"] == "operator"
 
@@ -159,7 +161,7 @@ def test_pages_share_updates(stage: ConsoleSite) -> None:
 
     async def open_all() -> int:
         watching = [feed.subscribe() for _ in range(8)]
-        await asyncio.gather(*(anext(one) for one in watching))
+        await asyncio.gather(*(anext(stream) for stream in watching))
         return sum(task.get_coro().__name__ == "_run" for task in asyncio.all_tasks())  # type: ignore[union-attr]
 
     assert stage.do(open_all()) == 1
@@ -183,8 +185,12 @@ def test_disconnects_slow_page(stage: ConsoleSite) -> None:
 
 
 def test_limits_number_of_pages(stage: ConsoleSite) -> None:
-    with Stream(stage.urls[0]) as one, Stream(stage.urls[0]) as two, Stream(stage.urls[0]) as three:
-        one.next(), two.next(), three.next()
+    with (
+        Stream(stage.urls[0]) as first,
+        Stream(stage.urls[0]) as two,
+        Stream(stage.urls[0]) as three,
+    ):
+        first.next(), two.next(), three.next()
         status, head, body = get(f"{stage.urls[0]}/console/api/stream")
         assert (status, head["Retry-After"]) == (503, "10") and b"too many pages" in body
 
@@ -258,7 +264,7 @@ def test_skips_invalid_drill_reports(stage: ConsoleSite) -> None:
         (reports / name / "report.json").write_text(text)
     (stage.folder / "report.json").write_text('{"faults": []}')
     listed = json.loads(get(f"{stage.urls[0]}/console/api/drills")[2])
-    assert [(one["name"], one["right"]) for one in listed] == [("good", 1)]
+    assert [(drill["name"], drill["right"]) for drill in listed] == [("good", 1)]
     assert (
         json.loads(get(f"{stage.urls[0]}/console/api/drill?name=good")[2])["faults"][0]["fault"]
         == "kill"

@@ -233,7 +233,7 @@ def misfit(model: str, value: Any) -> str | None:
 def _unlike(kind: Any, item: Any) -> str | None:
     if isinstance(kind, list):
         found = (
-            [misfit(kind[0], one) for one in item]
+            [misfit(kind[0], element) for element in item]
             if isinstance(item, list)
             else [f"{item!r} is not a list"]
         )

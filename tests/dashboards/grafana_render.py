@@ -132,16 +132,16 @@ def _body(
         found.append(
             [
                 (
-                    _legend(target.get("legendFormat", ""), one["metric"]),
-                    one["metric"],
-                    _values(one),
+                    _legend(target.get("legendFormat", ""), result["metric"]),
+                    result["metric"],
+                    _values(result),
                 )
-                for one in series
+                for result in series
             ]
         )
     if not any(found):
         return f'<p class="none">{panel["fieldConfig"]["defaults"].get("noValue", "No data")}</p>'
-    flat = [one for series in found for one in series]
+    flat = [result for series in found for result in series]
     width, height = panel["gridPos"]["w"] * COLUMN - 30, panel["gridPos"]["h"] * ROW - 42
     match panel["type"]:
         case "stat":
@@ -155,8 +155,8 @@ def _body(
     return _lines(panel, flat, width, height, seconds)
 
 
-def _values(one: dict[str, Any]) -> Values:
-    pairs = one.get("values") or [one["value"]]
+def _values(result: dict[str, Any]) -> Values:
+    pairs = result.get("values") or [result["value"]]
     return [(float(t), float(value)) for t, value in pairs if value != "NaN"]
 
 
@@ -192,7 +192,7 @@ def _stat(panel: dict[str, Any], flat: list[Any]) -> str:
 
 def _bars(panel: dict[str, Any], flat: list[Any], width: int) -> str:
     config, lines = _defaults(panel), []
-    most = config.get("max") or max(one[2][-1][1] for one in flat) or 1
+    most = config.get("max") or max(result[2][-1][1] for result in flat) or 1
     for name, _, values in flat:
         value = values[-1][1]
         size = max(2, value / most * width * 0.7)
@@ -206,7 +206,10 @@ def _bars(panel: dict[str, Any], flat: list[Any], width: int) -> str:
 
 
 def _table(panel: dict[str, Any], found: list[list[Any]]) -> str:
-    steps = {one["id"]: one["options"] for one in panel["transformations"]}
+    steps = {
+        transformation["id"]: transformation["options"]
+        for transformation in panel["transformations"]
+    }
     kept, titles = (
         steps["filterFieldsByName"]["include"]["names"],
         steps["organize"]["renameByName"],
@@ -219,8 +222,10 @@ def _table(panel: dict[str, Any], found: list[list[Any]]) -> str:
             known = {name: value for name, value in labels.items() if name in kept}
             rows.setdefault(tuple(sorted(known.items())), dict(known))[column] = values[-1][1]
     special = {
-        one["matcher"]["options"]: {item["id"]: item["value"] for item in one["properties"]}
-        for one in panel["fieldConfig"]["overrides"]
+        override["matcher"]["options"]: {
+            item["id"]: item["value"] for item in override["properties"]
+        }
+        for override in panel["fieldConfig"]["overrides"]
     }
     lines = ["".join(f"<th>{html.escape(titles[name])}</th>" for name in names)]
     for row in rows.values():
@@ -257,7 +262,7 @@ def _states(panel: dict[str, Any], flat: list[Any], width: int, seconds: int) ->
             )
             colour = COLOURS.get(names.get(f"{value:g}", {}).get("color", "text"), "#888")
             lines.append(f'<rect {where} y="{place * 20}" height="17" fill="{colour}"/>')
-    text = " · ".join(one["text"] for one in names.values())
+    text = " · ".join(name["text"] for name in names.values())
     return (
         f'<svg width="{width}" height="{20 * len(flat)}">{"".join(lines)}</svg><div '
         f'class="legend">{html.escape(text)}</div>'
@@ -289,7 +294,7 @@ def _lines(panel: dict[str, Any], flat: list[Any], width: int, height: int, seco
         drawn.append(f'<text x="0" y="{y(level) + 3:.0f}">{label}</text>')
     legend, first_high = [], panel["options"]["legend"]["sortDesc"]
     for place, (name, _, values) in enumerate(
-        sorted(flat, key=lambda one: one[2][-1][1], reverse=first_high)
+        sorted(flat, key=lambda row: row[2][-1][1], reverse=first_high)
     ):
         colour = LINES[place % len(LINES)]
         if config["custom"].get("showPoints") == "always":
@@ -302,8 +307,8 @@ def _lines(panel: dict[str, Any], flat: list[Any], width: int, height: int, seco
             f'<polyline points="{path}" fill="none" stroke="{colour}" stroke-width="1.4"/>'
         )
         last, most = (
-            format_value(one, config["unit"], config.get("decimals"))
-            for one in (values[-1][1], max(value for _, value in values))
+            format_value(number, config["unit"], config.get("decimals"))
+            for number in (values[-1][1], max(value for _, value in values))
         )
         legend.append(
             f'<div style="color:{colour}">{html.escape(name)} &nbsp; last {html.escape(last)} '

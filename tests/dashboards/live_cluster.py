@@ -209,7 +209,7 @@ async def _play(stage: DrillCluster, site: LiveSite) -> tuple[dict[str, Any], ..
 
 
 async def _incidents(stage: DrillCluster) -> tuple[dict[str, Any], ...]:
-    return tuple(msgspec.json.decode(one.json) for one in await stage.incidents())
+    return tuple(msgspec.json.decode(stored.json) for stored in await stage.incidents())
 
 
 async def _add_faults(site: LiveSite) -> None:

@@ -175,8 +175,8 @@ def _samples(
     made: list[dict[str, str]] = [{}]
     for label in labels:
         words = (node,) if label == "node" else WORDS.get(label, ("x",))
-        made = [{**one, label: word} for one in made for word in words]
-    return [(one, value) for one in made]
+        made = [{**combination, label: word} for combination in made for word in words]
+    return [(combination, value) for combination in made]
 
 
 def exporters_page() -> bytes:
@@ -286,9 +286,9 @@ def deliverer_page() -> bytes:
 def with_numbers(series: list[Any]) -> list[Any]:
     """Return the series that have a number; NaN (0 / 0, an empty quantile) draws nothing."""
     return [
-        one
-        for one in series
-        if any(value != "NaN" for _, value in one.get("values") or [one["value"]])
+        result
+        for result in series
+        if any(value != "NaN" for _, value in result.get("values") or [result["value"]])
     ]
 
 

@@ -89,11 +89,11 @@ def test_all_dashboards_exist() -> None:
 
 
 def test_uses_existing_metrics_only() -> None:
-    for one in ALL:
-        for name in re.findall(r"\b(?:\w+:)?(?:outrider_|up\b)[\w:]*", one.expr):
+    for expression in ALL:
+        for name in re.findall(r"\b(?:\w+:)?(?:outrider_|up\b)[\w:]*", expression.expr):
             plain = re.sub(r"_(bucket|sum|count)$", "", name)
             assert name in RECORDED or name in METRICS or plain in METRICS, (
-                f"{one.board}, {one.panel}: {name}"
+                f"{expression.board}, {expression.panel}: {name}"
             )
 
 
@@ -115,7 +115,7 @@ BORN_WITH_AN_EVENT = (
 def test_counts_first_event_of_counters(counter: str) -> None:
     texts = [
         text
-        for text in [*(one.expr for one in ALL), *RECORDED.values()]
+        for text in [*(expression.expr for expression in ALL), *RECORDED.values()]
         if f"increase({counter}" in text
     ]
     assert texts
@@ -128,7 +128,9 @@ def test_counts_first_event_of_counters(counter: str) -> None:
 
 @pytest.mark.parametrize("name", sorted(RECORDED))
 def test_every_recording_rule_is_used(name: str) -> None:
-    assert any(name in text for text in [*(one.expr for one in ALL), *RECORDED.values()]), name
+    assert any(
+        name in text for text in [*(expression.expr for expression in ALL), *RECORDED.values()]
+    ), name
 
 
 @BY_UID
@@ -171,7 +173,7 @@ def test_variables_and_links_are_valid(
     assert used <= defined, used - defined
     assert {"store", "cluster"} <= defined
     for uid, query in re.findall(r"/d/([\w-]+)\?var-(\w+)=", text):
-        (target,) = (one for one in BOARDS.values() if one["uid"] == uid)
+        (target,) = (board for board in BOARDS.values() if board["uid"] == uid)
         assert query in {variable["name"] for variable in target["templating"]["list"]}
     assert [mark["name"] for mark in board["annotations"]["list"]] == [
         "Incidents",
@@ -183,23 +185,25 @@ def test_variables_and_links_are_valid(
 
 
 @pytest.mark.parametrize(
-    "one", [one for one in ALL if one.ranged], ids=lambda one: f"{one.board}: {one.panel}"
+    "query",
+    [expression for expression in ALL if expression.ranged],
+    ids=lambda expression: f"{expression.board}: {expression.panel}",
 )
-def test_fleet_charts_use_recorded_series(one: Expression) -> None:
+def test_fleet_charts_use_recorded_series(query: Expression) -> None:
     """Range queries on metrics of every node or GPU are for selected nodes or jobs only."""
     per_node = {name for name, metric in METRICS.items() if metric.component == "agent"}
     raw = [
         name
-        for name in re.findall(r"(?<![\w:])outrider_\w+(?![\w:])", one.expr)
+        for name in re.findall(r"(?<![\w:])outrider_\w+(?![\w:])", query.expr)
         if name in per_node
     ]
     chosen = [
         variable["name"]
-        for variable in BOARDS[one.board]["templating"]["list"]
+        for variable in BOARDS[query.board]["templating"]["list"]
         if not variable.get("includeAll")
     ]
     assert not raw or any(
-        f'{name}="${name}"' in one.expr or f'{name}=~"${name}"' in one.expr for name in chosen
+        f'{name}="${name}"' in query.expr or f'{name}=~"${name}"' in query.expr for name in chosen
     ), raw
 
 
@@ -207,8 +211,14 @@ def test_fleet_charts_use_recorded_series(one: Expression) -> None:
 def test_a_variable_that_grafana_does_not_escape_is_no_pattern(board: dict[str, Any]) -> None:
     """Grafana escapes only variables with several values, so `llama+moe` would not match itself."""
     variables = board["templating"]["list"]
-    single = {one["name"] for one in variables if not (one.get("multi") or one.get("includeAll"))}
-    queries = [one.expr for one in expressions({"": board})] + [one["query"] for one in variables]
+    single = {
+        variable["name"]
+        for variable in variables
+        if not (variable.get("multi") or variable.get("includeAll"))
+    }
+    queries = [expression.expr for expression in expressions({"": board})] + [
+        variable["query"] for variable in variables
+    ]
     in_patterns = {name for query in queries for name in re.findall(r'~"\$(\w+)', query)}
     assert not in_patterns & single
 

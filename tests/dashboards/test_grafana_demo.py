@@ -55,8 +55,8 @@ AFTER_SOME_FAULTS = {
 
 def test_the_demo_feeds_every_panel_but_these(tmp_path: Path) -> None:
     queries: dict[tuple[str, str], list[str]] = {}
-    for one in expressions(dashboards()):
-        queries.setdefault((one.board, one.panel), []).append(one.filled)
+    for expression in expressions(dashboards()):
+        queries.setdefault((expression.board, expression.panel), []).append(expression.filled)
     assert {title for _, title in queries} >= NEVER | AFTER_SOME_FAULTS
     command = [sys.executable, "-m", "outrider.cli.shell", "up", "--demo"]
     log = tmp_path / "demo.log"

@@ -36,7 +36,9 @@ pytestmark = [
 PICTURES = Path(__file__).parents[2] / "out" / "screenshots"
 SHIPPED = Path(__file__).parents[2] / "deploy" / "prometheus" / "prometheus.yml"
 #: All nodes of this run have agents, and no exporters.
-BOARDS = {name: one for name, one in dashboards().items() if one["uid"] != "outrider-exporters"}
+BOARDS = {
+    name: board for name, board in dashboards().items() if board["uid"] != "outrider-exporters"
+}
 ALL = list(expressions(BOARDS))
 CHOICES = list(choices(BOARDS))
 #: Panel -> why it has no data here.
@@ -80,9 +82,9 @@ def run(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Live]:
 
 def test_fault_is_confirmed_and_job_continues(run: Live) -> None:
     found = {
-        (one["fault"], one["subject"]["node"]): one["state"]
-        for one in run.incidents
-        if "node" in one["subject"]
+        (incident["fault"], incident["subject"]["node"]): incident["state"]
+        for incident in run.incidents
+        if "node" in incident["subject"]
     }
     assert found[FAULT, "n2"] in ("recovering", "resolved")
     assert "link.errors" in {fault for fault, _ in found}
@@ -92,14 +94,14 @@ def test_console_status_report_and_grafana_show_the_same_figures(run: Live) -> N
     """The site goes on, so they are read until nothing changes between the readings."""
 
     def panel(title: str) -> float:
-        (expr,) = (run.at(one.expr) for one in ALL if one.panel == title)
+        (expr,) = (run.at(expression.expr) for expression in ALL if expression.panel == title)
         return float(run.prometheus.ask(expr)[0]["value"][1])
 
     def figures() -> dict[str, tuple[float, ...]]:
         ask = partial(run.ask, witness=run.ask("/v1/status")["leader"])
         status, report, console = ask("/v1/status"), ask("/v1/report"), ask("/console/api/stream")
-        (job,) = (one for one in ask("/console/api/jobs") if one["job"] == "drill")
-        (share,) = (one for one in report["jobs"] if one["name"] == "drill")
+        (job,) = (job for job in ask("/console/api/jobs") if job["job"] == "drill")
+        (share,) = (job for job in report["jobs"] if job["name"] == "drill")
         letters, training = console["states"], console["status"]["training"]
         goodputs = (job["goodput"], status["jobs"]["drill"]["goodput"], share["goodput"])
         return {
@@ -112,28 +114,34 @@ def test_console_status_report_and_grafana_show_the_same_figures(run: Live) -> N
         }
 
     deadline = time.monotonic() + 60
-    while differing := {name: one for name, one in figures().items() if max(one) - min(one) > 0.01}:
+    while differing := {
+        name: values for name, values in figures().items() if max(values) - min(values) > 0.01
+    }:
         assert time.monotonic() < deadline, differing
         time.sleep(1)
     report = run.ask("/v1/report")
-    assert FAULT in {one["cause"] for one in report["causes"]}
-    assert "n2" in {one["node"] for one in report["waiting"]}
+    assert FAULT in {cause["cause"] for cause in report["causes"]}
+    assert "n2" in {waiting["node"] for waiting in report["waiting"]}
     evidence = run.ask("/v1/report/node?name=n2")
     assert evidence["gpus"][1]["values"]["serial"] == "1650000001"
-    assert {"xid", "ecc", "row_remap"} <= {one["kind"] for one in evidence["entries"]}
+    assert {"xid", "ecc", "row_remap"} <= {entry["kind"] for entry in evidence["entries"]}
 
 
-@pytest.mark.parametrize("one", ALL, ids=lambda one: f"{one.board}: {one.panel}: {ALL.index(one)}")
-def test_every_expression_returns_data(run: Live, one: Expression) -> None:
+@pytest.mark.parametrize(
+    "query",
+    ALL,
+    ids=lambda expression: f"{expression.board}: {expression.panel}: {ALL.index(expression)}",
+)
+def test_every_expression_returns_data(run: Live, query: Expression) -> None:
     """Instant queries are evaluated at every second of the run."""
-    found = bool(run.over_the_run(one.filled))
-    is_absent = one.panel in NOT_IN_THIS_RUN or any(name in one.expr for name in NOT_REPORTED)
-    assert one.panel in BY_CHANCE or found != is_absent, one.filled
+    found = bool(run.over_the_run(query.filled))
+    is_absent = query.panel in NOT_IN_THIS_RUN or any(name in query.expr for name in NOT_REPORTED)
+    assert query.panel in BY_CHANCE or found != is_absent, query.filled
 
 
-@pytest.mark.parametrize("one", CHOICES, ids=lambda one: f"{one.board}: {one.name}")
-def test_every_variable_has_values(run: Live, one: Choice) -> None:
-    values = run.prometheus.label_values(one.selector, one.label)
+@pytest.mark.parametrize("variable", CHOICES, ids=lambda choice: f"{choice.board}: {choice.name}")
+def test_every_variable_has_values(run: Live, variable: Choice) -> None:
+    values = run.prometheus.label_values(variable.selector, variable.label)
     assert values and "" not in values
     expected = {
         "cluster": {"drill"},
@@ -142,17 +150,21 @@ def test_every_variable_has_values(run: Live, one: Choice) -> None:
         "fault": {FAULT},
         "switch": {"leaf0"},
     }
-    assert expected[one.name] <= set(values)
+    assert expected[variable.name] <= set(values)
 
 
 @pytest.mark.parametrize("key", FAULTS)
 def test_alerts_fire_for_open_faults_only(run: Live, key: str) -> None:
     confirmed = {"confirmed", "acting", "recovering", "resolved"}
     early, late = (
-        [one for one in incidents if one["fault"] == key and one["state"] in confirmed]
+        [
+            incident
+            for incident in incidents
+            if incident["fault"] == key and incident["state"] in confirmed
+        ]
         for incidents in (run.incidents, run.incidents_at_end)
     )
-    must, may = any(one["response"] not in QUIET for one in early), bool(late)
+    must, may = any(incident["response"] not in QUIET for incident in early), bool(late)
     assert must <= bool(run.until_the_end(_grafana(alert_name(key)))) <= may
     assert of_site(fault_expression(key), "drill") in _grafana(alert_name(key))
 
@@ -165,9 +177,9 @@ def test_alerts_about_outrider_itself(run: Live) -> None:
 
 @pytest.fixture(scope="module")
 def browser() -> Iterator[Any]:
-    with open_chromium() as one:
-        one.set_page_load_timeout(60)
-        yield one
+    with open_chromium() as driver:
+        driver.set_page_load_timeout(60)
+        yield driver
 
 
 @pytest.mark.parametrize("name", BOARDS)

@@ -26,7 +26,9 @@ def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[PrometheusSite]:
 
 
 def test_promtool_accepts_expressions(tmp_path: Path) -> None:
-    rules = [{"record": f"x{place}", "expr": one.filled} for place, one in enumerate(ALL)]
+    rules = [
+        {"record": f"x{place}", "expr": expression.filled} for place, expression in enumerate(ALL)
+    ]
     (tmp_path / "all.yml").write_text(dump({"groups": [{"name": "all", "rules": rules}]}, "test"))
     done = subprocess.run(
         ["promtool", "check", "rules", "all.yml"],
@@ -38,9 +40,15 @@ def test_promtool_accepts_expressions(tmp_path: Path) -> None:
     assert done.returncode == 0, done.stdout + done.stderr
 
 
-@pytest.mark.parametrize("one", ALL, ids=lambda one: f"{one.board}: {one.panel}: {ALL.index(one)}")
-def test_every_expression_returns_data(site: PrometheusSite, one: Expression) -> None:
-    assert site.ask_range(one.filled, 10) if one.ranged else site.ask(one.filled), one.filled
+@pytest.mark.parametrize(
+    "query",
+    ALL,
+    ids=lambda expression: f"{expression.board}: {expression.panel}: {ALL.index(expression)}",
+)
+def test_every_expression_returns_data(site: PrometheusSite, query: Expression) -> None:
+    assert site.ask_range(query.filled, 10) if query.ranged else site.ask(query.filled), (
+        query.filled
+    )
 
 
 def test_job_label_of_incidents(site: PrometheusSite) -> None:

@@ -93,6 +93,8 @@ def test_recorded_answers_match_openapi(scene: dict[str, Any]) -> None:
             continue
         answer = json.loads(
             json.dumps(answer),
-            object_hook=lambda one: {key: value for key, value in one.items() if value is not None},
+            object_hook=lambda fields: {
+                key: value for key, value in fields.items() if value is not None
+            },
         )
         assert misfit(models[call["status"]], answer) is None

@@ -132,7 +132,10 @@ async def test_a_default_installation_reads_the_reports_of_other_tools(cluster: 
     cluster.create("Event", "new", type="GpuThermalWatch", **about)
     cluster.create("Event", "old", type="GpuSmWatch", lastTimestamp="2020-01-01T00:00:00Z", **about)
     cluster.create("Event", "other", type="Normal", reason="Starting", **about)
-    assert [(one.node, one.text, one.failed) async for one in read_kubernetes(cluster.target)] == [
+    assert [
+        (report.node, report.text, report.failed)
+        async for report in read_kubernetes(cluster.target)
+    ] == [
         ("n1", "condition KernelDeadlock: DockerHung", True),
         ("n1", "condition Own: ErrorCode:7", True),
         ("n2", "event GpuThermalWatch: hot", False),
@@ -285,11 +288,11 @@ def controllers(upgraded: ApiServer) -> Iterator[ApiServer]:
     common = [f"--kubeconfig={upgraded.folder}/config", "--leader-elect=false", "--secure-port=0"]
     commands = (["kube-controller-manager", "--controllers=job"], ["kube-scheduler"])
     with (upgraded.folder / "controllers.log").open("wb") as log:
-        running = [subprocess.Popen([*one, *common], stderr=log) for one in commands]
+        running = [subprocess.Popen([*command, *common], stderr=log) for command in commands]
     yield upgraded
-    for one in running:
-        one.kill()
-        one.wait()
+    for process in running:
+        process.kill()
+        process.wait()
 
 
 class RunningJob:
@@ -328,8 +331,8 @@ class RunningJob:
         return (await self.api.list("/api/v1/namespaces/default/pods", labelSelector=selector))[0]
 
     async def nodes(self) -> list[str]:
-        running = (one for one in await self.pods() if one["status"]["phase"] == "Running")
-        return sorted(one["spec"]["nodeName"] for one in running)
+        running = (pod for pod in await self.pods() if pod["status"]["phase"] == "Running")
+        return sorted(pod["spec"]["nodeName"] for pod in running)
 
     async def status(self) -> Any:
         return (await self.api.get(f"/apis/batch/v1/namespaces/default/jobs/{self.name}"))["status"]
@@ -399,11 +402,11 @@ FAIL = {"action": "FailJob", "onExitCodes": {"operator": "NotIn", "values": [0]}
 )
 async def test_a_job_runs_again_after_a_lost_node(job: RunningJob, pods: int, spec: Any) -> None:
     await job.submit(pods + 1, pods, **spec)
-    before = {one["metadata"]["uid"] for one in await job.pods()}
+    before = {pod["metadata"]["uid"] for pod in await job.pods()}
     assert (await job.lose_a_node()).status == "done"
     nodes = await job.nodes()
     assert len(nodes) == pods and job.lost.isdisjoint(nodes)
-    assert before.isdisjoint(one["metadata"]["uid"] for one in await job.pods())
+    assert before.isdisjoint(pod["metadata"]["uid"] for pod in await job.pods())
     assert not (await job.status()).get("failed")
 
 

@@ -57,7 +57,7 @@ def render(values: dict[str, Any]) -> list[dict[str, Any]]:
 
 
 def settings(objects: list[dict[str, Any]]) -> str:
-    (found,) = [one for one in objects if "outrider.toml" in one.get("data", {})]
+    (found,) = [manifest for manifest in objects if "outrider.toml" in manifest.get("data", {})]
     return found["data"]["outrider.toml"]
 
 
@@ -66,12 +66,13 @@ def settings(objects: list[dict[str, Any]]) -> str:
 def test_manifests_follow_the_published_schemas(values: dict[str, Any], version: str) -> None:
     objects = render(values)
     names = [
-        (one["kind"], one["metadata"].get("namespace"), one["metadata"]["name"]) for one in objects
+        (manifest["kind"], manifest["metadata"].get("namespace"), manifest["metadata"]["name"])
+        for manifest in objects
     ]
     assert len(set(names)) == len(names)
-    for one in objects:
-        if one["kind"] not in OPERATOR_KINDS:
-            assert validate(one, version, strict=True) == version
+    for rendered in objects:
+        if rendered["kind"] not in OPERATOR_KINDS:
+            assert validate(rendered, version, strict=True) == version
     with pytest.raises(ValidationError):
         validate(objects[0] | {"unknown": 1}, version, strict=True)
 
@@ -80,7 +81,11 @@ def test_manifests_follow_the_published_schemas(values: dict[str, Any], version:
 def test_every_service_is_scraped(ledger: dict[str, Any]) -> None:
     objects = render(ALL | {"ledger": ledger})
     scraped = [
-        next(one["replacement"] for one in end["relabelings"] if one["targetLabel"] == "job")
+        next(
+            relabeling["replacement"]
+            for relabeling in end["relabelings"]
+            if relabeling["targetLabel"] == "job"
+        )
         for monitor in objects
         if monitor["kind"] == "ServiceMonitor"
         for service in objects
@@ -120,20 +125,24 @@ def test_services_can_read_the_rendered_configuration(
         ("gpu-1", "10.0.0.1", 8),
     ]
     # Every witness has a service of its name and ports, and every secret is mounted.
-    services = {one["metadata"]["name"]: one["spec"] for one in objects if one["kind"] == "Service"}
+    services = {
+        manifest["metadata"]["name"]: manifest["spec"]
+        for manifest in objects
+        if manifest["kind"] == "Service"
+    }
     for member in config.get(WitnessSection).members:
         ports = {port["port"] for port in services[member.address.split(".")[0]]["ports"]}
         assert {member.http_port, member.heartbeat_port} <= ports
-    (secret,) = [one for one in objects if one["kind"] == "Secret"]
+    (secret,) = [manifest for manifest in objects if manifest["kind"] == "Secret"]
     named = set(re.findall(r"/etc/outrider-secrets/([\w-]+)", settings(objects)))
     assert named | {"ledger-key"} == secret["data"].keys()
     assert config.get(SecuritySection).shared_by_nodes() == ((), ())
 
 
 def test_gpu_nodes_get_no_key_and_no_token_of_people() -> None:
-    (agents,) = [one for one in render({}) if one["kind"] == "DaemonSet"]
+    (agents,) = [manifest for manifest in render({}) if manifest["kind"] == "DaemonSet"]
     volumes = agents["spec"]["template"]["spec"]["volumes"]
-    (secret,) = [one["secret"] for one in volumes if "secret" in one]
+    (secret,) = [volume["secret"] for volume in volumes if "secret" in volume]
     assert {item["key"] for item in secret["items"]} == {"agent-metrics"}
 
 
@@ -150,7 +159,9 @@ def test_the_job_that_checks_nodes_is_valid_and_its_options_exist() -> None:
 def test_chart_grants_the_rights_of_the_plain_manifests() -> None:
     def rules(objects: list[dict[str, Any]]) -> set[str]:
         return {
-            json.dumps(rule, sort_keys=True) for one in objects for rule in one.get("rules", ())
+            json.dumps(rule, sort_keys=True)
+            for manifest in objects
+            for rule in manifest.get("rules", ())
         }
 
     plain = list(yaml.safe_load_all((ROOT / "deploy/kubernetes/rbac.yaml").read_text()))
@@ -162,7 +173,9 @@ def test_chart_grants_rights_for_other_kinds_of_jobs() -> None:
     kinds = [{"group": "kubeflow.org", "resource": "mpijobs"}]
     objects = render({"jobs": {"namespaces": ["training"], "otherKinds": kinds}})
     (role,) = [
-        one for one in objects if one["metadata"]["name"] == "outrider-jobs" and "rules" in one
+        manifest
+        for manifest in objects
+        if manifest["metadata"]["name"] == "outrider-jobs" and "rules" in manifest
     ]
     rule = {"apiGroups": ["kubeflow.org"], "resources": ["mpijobs"], "verbs": ["get", "patch"]}
     assert rule in role["rules"]
@@ -206,19 +219,22 @@ name = "a"
     assert found["ledger"].keys() == {"path", "user", "password_file"}
     assert (found["agent"]["users"], found["policy"]) == ([1000], {"restarts_per_hour": 3})
     assert found["alerts"]["alertmanagers"] == [{"name": "a"}]
-    (witness,) = [one for one in objects if one["kind"] == "StatefulSet"]
+    (witness,) = [manifest for manifest in objects if manifest["kind"] == "StatefulSet"]
     assert validate(witness, "1.34", strict=True) and "/etc/outrider-own/etcd" in str(witness)
 
 
 def test_agents_run_on_the_nodes_of_any_label_selector() -> None:
     selector = "a/b.c=1, d==2,e != 3,f,!g,h in (4, 5),input notin (6)"
     (agents,) = [
-        one for one in render({"nodes": {"selector": selector}}) if one["kind"] == "DaemonSet"
+        manifest
+        for manifest in render({"nodes": {"selector": selector}})
+        if manifest["kind"] == "DaemonSet"
     ]
     affinity = agents["spec"]["template"]["spec"]["affinity"]["nodeAffinity"]
     (term,) = affinity["requiredDuringSchedulingIgnoredDuringExecution"]["nodeSelectorTerms"]
     assert [
-        (one["key"], one["operator"], *one.get("values", ())) for one in term["matchExpressions"]
+        (expression["key"], expression["operator"], *expression.get("values", ()))
+        for expression in term["matchExpressions"]
     ] == [
         ("a/b.c", "In", "1"),
         ("d", "In", "2"),
@@ -232,7 +248,9 @@ def test_agents_run_on_the_nodes_of_any_label_selector() -> None:
 
 def test_alerts_of_the_rules_have_the_sites_name() -> None:
     (rules,) = [
-        one for one in render(ALL | {"site": {"name": "eu-1"}}) if one["kind"] == "PrometheusRule"
+        manifest
+        for manifest in render(ALL | {"site": {"name": "eu-1"}})
+        if manifest["kind"] == "PrometheusRule"
     ]
     alerts = [
         rule for group in rules["spec"]["groups"] for rule in group["rules"] if "alert" in rule
@@ -243,14 +261,17 @@ def test_alerts_of_the_rules_have_the_sites_name() -> None:
 @pytest.mark.parametrize("site", ["cluster", "eu-1", 'a.b $1 "(ü)"'])
 def test_the_rules_are_those_that_are_generated_for_the_site(site: str) -> None:
     values = {"site": {"name": site}, "monitoring": {"prometheusRule": True}}
-    (rules,) = [one for one in render(values) if one["kind"] == "PrometheusRule"]
+    (rules,) = [manifest for manifest in render(values) if manifest["kind"] == "PrometheusRule"]
     assert rules["spec"] == rule_file(site, AlertsConfig())
 
 
 def test_the_dashboards_have_no_link_to_a_placeholder() -> None:
     objects = render({"monitoring": {"dashboards": True}})
     boards = [
-        text for one in objects for name, text in one.get("data", {}).items() if ".json" in name
+        text
+        for manifest in objects
+        for name, text in manifest.get("data", {}).items()
+        if ".json" in name
     ]
     assert boards
     assert not any(re.search(r'"url": "https?:', text) for text in boards)

@@ -67,11 +67,11 @@ def test_image_has_every_file_and_a_true_bill_of_materials(built: Path, part: st
     assert [name for name in tracked if not (installed / name).exists()] == []
     text = (inside / "sbom.cdx.json").read_text()
     assert JsonStrictValidator(SchemaVersion.V1_6).validate_str(text) is None
-    purls = " ".join(one["purl"] for one in json.loads(text)["components"])
+    purls = " ".join(component["purl"] for component in json.loads(text)["components"])
     pins = (ROOT / f"requirements/{part}.txt").read_text().replace("==", "@").split()
     assert set(re.findall(r"pypi/(\S+)", purls)) == set(pins)
     licences = installed.glob("dashboards/console/static/vendor/LICENSE.*")
-    assert set(re.findall(r"npm/(\w+)", purls)) == {one.name.split(".")[1] for one in licences}
+    assert set(re.findall(r"npm/(\w+)", purls)) == {path.name.split(".")[1] for path in licences}
 
 
 @pytest.mark.parametrize("part", PARTS)

@@ -113,7 +113,7 @@ def test_missing_rights_are_named(api: NodesApi) -> None:
 def listed(gpus: int, **labels: dict[str, str]) -> dict:
     status = {"capacity": {"nvidia.com/gpu": str(gpus)}}
     metadata = [{"name": name, "labels": its} for name, its in labels.items()]
-    return {"items": [{"metadata": one, "status": status} for one in metadata]}
+    return {"items": [{"metadata": entry, "status": status} for entry in metadata]}
 
 
 def test_lower_capacity_is_no_change_and_a_higher_one_is(tmp_path: Path) -> None:

@@ -66,17 +66,23 @@ def python(project: Path, path: str, *words: str) -> subprocess.CompletedProcess
 
 @pytest.mark.real
 def test_the_wheel_has_namespace_packages_lower_bounds_and_all_extras(installed: Path) -> None:
-    assert {one.name for one in installed.glob("*/") if "." not in one.name} == {
+    assert {path.name for path in installed.glob("*/") if "." not in path.name} == {
         "outrider",
         *PACKAGES,
     }
-    assert [one.parent.name for one in installed.glob("*/__init__.py")] == ["outrider"]
+    assert [path.parent.name for path in installed.glob("*/__init__.py")] == ["outrider"]
     wheel = PathDistribution(next(installed.glob("*.dist-info")))
     extras = {"fast", "cli", "agent", "dcgm", "witness", "notify", "grafana", "drills"}
     assert set(wheel.metadata.get_all("Provides-Extra", [])) == extras
-    plain = [one for one in map(Requirement, wheel.requires or ()) if one.marker is None]
-    assert {bound.operator for one in plain for bound in one.specifier} == {">="}
-    assert {"click", "msgspec", "aiohttp", "structlog"} <= {one.name for one in plain}
+    plain = [
+        requirement
+        for requirement in map(Requirement, wheel.requires or ())
+        if requirement.marker is None
+    ]
+    assert {bound.operator for requirement in plain for bound in requirement.specifier} == {">="}
+    assert {"click", "msgspec", "aiohttp", "structlog"} <= {
+        requirement.name for requirement in plain
+    }
 
 
 @pytest.mark.real
@@ -98,11 +104,11 @@ def test_requirement_files_pin_what_their_part_needs(name: str, group: str) -> N
     plain = PROJECT["project"]["dependencies"]
     needed = PROJECT["dependency-groups"][group] if group else plain
     extras = PROJECT["project"]["optional-dependencies"].values()
-    assert set(needed) <= {*plain, *(one for extra in extras for one in extra)}
+    assert set(needed) <= {*plain, *(requirement for extra in extras for requirement in extra)}
     lines = (ROOT / f"requirements/{name}.txt").read_text().split()
     pinned = dict(line.split("==") for line in lines)
-    for one in map(Requirement, needed):
-        assert pinned[canonicalize_name(one.name)] in one.specifier
+    for wanted in map(Requirement, needed):
+        assert pinned[canonicalize_name(wanted.name)] in wanted.specifier
 
 
 @pytest.mark.real

@@ -20,9 +20,9 @@ pytestmark = pytest.mark.real
 
 def test_every_probe_runs_on_the_simulated_device_and_no_line_claims_a_gpu(tmp_path: Path) -> None:
     found = asyncio.run(check_assumptions("simulated", tmp_path, print))
-    assert [one.name for one in found] == list(ASSUMPTIONS)
-    assert all(one.ok for one in found), [one.line() for one in found]
-    assert all("(simulated, not a GPU)" in one.line() for one in found)
+    assert [result.name for result in found] == list(ASSUMPTIONS)
+    assert all(result.ok for result in found), [result.line() for result in found]
+    assert all("(simulated, not a GPU)" in result.line() for result in found)
     left = {name: read_finding(tmp_path, name).verdict for name in ASSUMPTIONS}
     assert left == dict.fromkeys(ASSUMPTIONS, "holds") | {"nvlink": "unknown"}
 
@@ -63,4 +63,4 @@ def test_nvml_is_asked_for_the_gpu_and_its_links(tmp_path, monkeypatch, values, 
     monkeypatch.setattr(pynvml, "_nvmlGetFunctionPointer_cache", {})  # of another test's library
     with contextlib.closing(NvmlReader(library)) as reader:
         uuid = reader.identify(1).uuid if is_known else "GPU-other"
-    assert [one.verdict for one in ask_nvml(uuid, library)] == verdicts
+    assert [result.verdict for result in ask_nvml(uuid, library)] == verdicts

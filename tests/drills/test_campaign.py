@@ -102,7 +102,7 @@ def test_leaves_out_the_incomplete_line_of_an_interrupted_campaign(tmp_path: Pat
     path = tmp_path / "results.jsonl"
     assert read_outcomes(path) == []
     path.write_text('{"number":0,"kind":"xid-79","step":4}\n{"number":1,"ki')
-    assert [one.number for one in read_outcomes(path)] == [0]
+    assert [outcome.number for outcome in read_outcomes(path)] == [0]
 
 
 def write_records(folder: Path, attempts: dict[int, list[int]], **odd: str) -> None:

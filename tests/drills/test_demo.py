@@ -53,7 +53,9 @@ def test_configuration_has_all_nodes_and_room_for_all_jobs(fleet: DemoFleet) -> 
     assert len(used) == sum(count for count, _ in JOBS.values())
     assert not used & set(section.spares)
     teams = fleet.config.get(SecuritySection).teams
-    assert all(any(fnmatch(job, one) for team in teams for one in team.jobs) for job in JOBS)
+    assert all(
+        any(fnmatch(job, pattern) for team in teams for pattern in team.jobs) for job in JOBS
+    )
 
 
 async def test_the_past_gives_the_report_something_to_show(fleet: DemoFleet) -> None:
@@ -65,10 +67,10 @@ async def test_the_past_gives_the_report_something_to_show(fleet: DemoFleet) -> 
     finally:
         await ledger.close()
     folder = Path(fleet.config.get(WitnessSection).state_dir) / "w1" / "history"
-    spells = sorted(HistoryFiles(folder).spells(0), key=lambda one: one.begin)
+    spells = sorted(HistoryFiles(folder).spells(0), key=lambda interval: interval.begin)
     period = Period(site="demo", nodes=NODES, since=0, until=time.time(), records=records)
     report = site_report(period, spells, lambda job: None)
-    assert {one.name for one in report.jobs} == set(JOBS) and report.offenders
+    assert {job.name for job in report.jobs} == set(JOBS) and report.offenders
     assert {record.state for record in records} == {"resolved"}
     assert report.total.interruptions == report.incidents > 20
 
@@ -98,7 +100,7 @@ def test_faults_are_found_by_the_real_rules(fleet: DemoFleet, fault: str) -> Non
         fleet.train(now)
         fleet.read_gpus([job.nodes[3]])
         fleet.follow_passing_faults(began + turn)
-        fleet.pending[:] = [msgspec.structs.replace(one, t=now) for one in fleet.pending]
+        fleet.pending[:] = [msgspec.structs.replace(signal, t=now) for signal in fleet.pending]
         observe(fleet.pending)
         found.update(str(out) for out in engine.advance(now))
     assert any(EXPECTED[fault] in text for text in found), found
@@ -130,7 +132,7 @@ async def test_a_restart_without_a_spare_gets_a_repaired_node(
     moves = tuple(Replace(slot=slot, from_=lost) for slot in range(demo.GPUS))
     order = SimpleNamespace(dry_run=False, job="eval", attempt=1, replace=moves)
     await fleet.carry_out("job.restart.requested", cast(Data, order))
-    nodes = [node for one in fleet.jobs.values() for node in one.nodes]
+    nodes = [node for job in fleet.jobs.values() for node in job.nodes]
     assert lost not in nodes and len(set(nodes)) == len(nodes) and not job.stands
 
 

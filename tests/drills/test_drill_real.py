@@ -37,7 +37,9 @@ def processes_in(folder: Path) -> list[str]:
 
 def credentials_in(folder: Path) -> list[Path]:
     """Return the folders of secrets, and the logs with the console's token."""
-    logs = [one for one in folder.rglob("*.log") if re.search(rb"token=[0-9a-f]", one.read_bytes())]
+    logs = [
+        path for path in folder.rglob("*.log") if re.search(rb"token=[0-9a-f]", path.read_bytes())
+    ]
     return [*folder.rglob("*secret*"), *logs]
 
 

@@ -22,19 +22,19 @@ def run_of(
     for rank in range(2):
         held = {}
         for attempt, steps in attempts.items():
-            one = RankAttempt(digest="d" if attempt == max(attempts) else None)
+            written = RankAttempt(digest="d" if attempt == max(attempts) else None)
             for step in steps:
                 loss = 1.0 / (step + 1) + rank + (0.5 if step == changed_step else 0.0)
-                one.steps[step] = StepRecord(
+                written.steps[step] = StepRecord(
                     step=step,
                     loss=loss.hex(),
                     samples=[step, rank],
                     end=100 + step * 0.1 + attempt,
                 )
             if attempt > 1:
-                one.restored_step = restored
-                one.restored_t = 104.5
-            held[attempt] = one
+                written.restored_step = restored
+                written.restored_t = 104.5
+            held[attempt] = written
         ranks.append(held)
     return RunRecords(ranks=ranks)
 

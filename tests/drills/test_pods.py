@@ -37,7 +37,7 @@ def may_isolate() -> bool:
     """Return whether this process may make namespaces and control groups."""
     groups = NodeGroups("n1").folders
     tried = subprocess.run(["unshare", "--mount", "--cgroup", "true"], capture_output=True)
-    return tried.returncode == 0 and all(os.access(one.parent, os.W_OK) for one in groups)
+    return tried.returncode == 0 and all(os.access(group.parent, os.W_OK) for group in groups)
 
 
 @pytest.fixture
@@ -102,7 +102,7 @@ def test_finds_own_group_in_hierarchies_of_both_versions() -> None:
         "cgroup2 /sys/fs/cgroup/unified cgroup2 rw 0 0\n"
     )
     groups = "2:name=systemd:/a:b\n1:cpu,cpuacct:/\n0::/user.slice\n"
-    assert [str(one.own) for one in read_hierarchies(mounts, groups)] == [
+    assert [str(hierarchy.own) for hierarchy in read_hierarchies(mounts, groups)] == [
         "/sys/fs/cgroup/cpu,cpuacct",
         "/sys/fs/cgroup/systemd/a:b",
         "/sys/fs/cgroup/unified/user.slice",

@@ -43,5 +43,7 @@ def test_a_job_with_default_settings_recovers_with_equal_losses(
     assert (result["passed"], result["differences"]) == (len(EXPECTED), [])
     assert result["steps"] > 30
     outcomes = result["outcomes"]
-    assert {one["kind"]: (one["incident"], one["requeued"]) for one in outcomes} == EXPECTED
-    assert all(one["restarts"] == 1 and one["lost_steps"] <= 1 for one in outcomes)
+    assert {
+        outcome["kind"]: (outcome["incident"], outcome["requeued"]) for outcome in outcomes
+    } == EXPECTED
+    assert all(outcome["restarts"] == 1 and outcome["lost_steps"] <= 1 for outcome in outcomes)

@@ -18,7 +18,7 @@ from drills.harness.training.cluster import DrillCluster
 from drills.harness.training.site import Site
 from outrider.snapshots.holders import FOLDER, HOLDERS
 
-NEVER_ROUTED = [ip_network(one) for one in ("192.0.2.0/24", "198.51.100.0/24", "203.0.113.0/24")]
+NEVER_ROUTED = [ip_network(text) for text in ("192.0.2.0/24", "198.51.100.0/24", "203.0.113.0/24")]
 
 
 def contents(folder: Path) -> bytes:
@@ -107,7 +107,7 @@ def test_the_files_of_a_site_name_no_routed_address(tmp_path: Path, kind: type[S
     site.clean_up()
     found = re.findall(r"\b\d+\.\d+\.\d+\.\d+\b", site.config_path().read_text())
     assert len(found) > len(SLURM_NODES)
-    assert all(any(ip_address(one) in known for known in NEVER_ROUTED) for one in found)
+    assert all(any(ip_address(address) in known for known in NEVER_ROUTED) for address in found)
 
 
 def test_nodes_pods_and_services_have_ranges_of_their_own(tmp_path: Path) -> None:
@@ -118,7 +118,7 @@ def test_nodes_pods_and_services_have_ranges_of_their_own(tmp_path: Path) -> Non
     of_pods = [ip_network(site.pod_range(name)) for name in names]
     ranges = [nodes, services, *of_pods]
     assert all(ip_address(site.address(name)) in nodes for name in names)
-    assert all(one.subnet_of(ip_network(pods.POD_RANGE)) for one in of_pods)
+    assert all(network.subnet_of(ip_network(pods.POD_RANGE)) for network in of_pods)
     assert ip_address(pods.API_SERVICE) == services[1]
-    assert not any(one.overlaps(other) for one, other in combinations(ranges, 2))
-    assert all(any(one.subnet_of(known) for known in NEVER_ROUTED) for one in ranges)
+    assert not any(network.overlaps(other) for network, other in combinations(ranges, 2))
+    assert all(any(network.subnet_of(known) for known in NEVER_ROUTED) for network in ranges)

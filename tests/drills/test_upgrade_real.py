@@ -104,9 +104,9 @@ class SiteOfServices(DrillCluster):
         await wait_for_step(self, newest_step(self.site.records(), self.site.world) + steps)
 
     async def confirmed(self):
-        views = [one.view() for one in await self.incidents()]
-        loud = [one for one in views if one.response not in ("ignore", "watch")]
-        return {one.fault for one in loud if one.state not in ("suspected", "refuted")}
+        views = [record.view() for record in await self.incidents()]
+        loud = [view for view in views if view.response not in ("ignore", "watch")]
+        return {view.fault for view in loud if view.state not in ("suspected", "refuted")}
 
 
 async def test_the_job_goes_on_and_a_fault_meanwhile_is_recovered(tmp_path, released, monkeypatch):

@@ -40,23 +40,23 @@ def check(case: Case, kind: str, tmp_path: Path) -> None:
 
 def _compare(case: Case, found: list[Finding]) -> None:
     answers = [
-        f"{one.response}:{one.fault}:{one.culprit}:{one.subject}: {one.explanation}"
-        for one in found
+        f"{item.response}:{item.fault}:{item.culprit}:{item.subject}: {item.explanation}"
+        for item in found
     ]
     if not case.culprits:
-        assert all(one.severity <= 1 for one in found), answers
+        assert all(finding.severity <= 1 for finding in found), answers
         return
-    loud = [one for one in found if one.severity > 1]
+    loud = [finding for finding in found if finding.severity > 1]
     assert len(loud) == 1, answers
-    one = loud[0]
-    names = one.subject.names()
-    assert one.culprit in case.culprits, answers
-    assert one.response in case.responses, answers
-    assert not case.faults or one.fault in case.faults, answers
+    first = loud[0]
+    names = first.subject.names()
+    assert first.culprit in case.culprits, answers
+    assert first.response in case.responses, answers
+    assert not case.faults or first.fault in case.faults, answers
     assert not case.subject or {key: names.get(key) for key in case.subject} == case.subject, (
         answers
     )
-    assert one.evidence and one.explanation
+    assert first.evidence and first.explanation
 
 
 def nccl_timeout(

@@ -34,11 +34,11 @@ def check_finding(
 
     None: there must be none.
     """
-    found = [one for one in findings if one.response not in ("ignore", "watch")]
+    found = [finding for finding in findings if finding.response not in ("ignore", "watch")]
     if wanted is None:
         assert not found, found
     else:
-        assert len(found) == 1, [(one.fault, one.explanation) for one in found]
+        assert len(found) == 1, [(finding.fault, finding.explanation) for finding in found]
         fault, culprit, response, subject = wanted
         assert (found[0].fault, found[0].culprit, found[0].response) == (fault, culprit, response)
         assert {key: found[0].subject.names().get(key) for key in subject} == subject

@@ -113,7 +113,10 @@ def test_healthy_input_has_no_finding(text: str) -> None:
 )
 def test_faulty_twin_names_its_part(text: str, fault: str, subject: dict) -> None:
     status, found, _ = ask(text)
-    assert (status, [(one["fault"], one["subject"]) for one in found]) == (1, [(fault, subject)])
+    assert (status, [(finding["fault"], finding["subject"]) for finding in found]) == (
+        1,
+        [(fault, subject)],
+    )
 
 
 @pytest.mark.parametrize(
@@ -178,20 +181,20 @@ def test_known_exception_of_a_chain_names_the_cause(is_last: bool) -> None:
 @pytest.mark.parametrize("last", ["SystemExit: 0", "Note: all is well", "mod.OldWarning: soon"])
 def test_end_of_a_traceback_that_is_no_failure_is_no_exception(last: str) -> None:
     found = ask(steps(1, 5) + f"{TRACEBACK}{last}\n")[1]
-    assert [one["fault"] for one in found] == ["monitor.blind"]
+    assert [finding["fault"] for finding in found] == ["monitor.blind"]
 
 
 def test_loss_history_is_not_read_as_a_log() -> None:
     history = [{"loss": 2.0 if step < 30 else math.nan, "step": step} for step in range(1, 60)]
     text = json.dumps({"global_step": 59, "log_history": history}, indent=2)
-    assert [one["fault"] for one in ask(text, "--kind", "train_log")[1]] == ["job.loss_nan"]
+    assert [finding["fault"] for finding in ask(text, "--kind", "train_log")[1]] == ["job.loss_nan"]
 
 
 def test_state_of_a_machine_has_its_own_advice_and_ends_no_job() -> None:
     state = "\t\tPhysical state: Polling\n"
     (alone,) = ask(state)[1]
     assert (alone["response"], alone["data"]["message"]) == ("page", "tool_port_down")
-    assert [one["response"] for one in ask(state + steps(1, 5))[1]] == ["watch"]
+    assert [finding["response"] for finding in ask(state + steps(1, 5))[1]] == ["watch"]
 
 
 @pytest.mark.parametrize("month", ["Nov", "11月", "1月", "déc."])
@@ -210,7 +213,7 @@ def test_report_of_a_service_has_its_node_and_its_own_advice(month: str) -> None
     ],
 )
 def test_aborted_rank_is_a_finding(line: str, fault: str) -> None:
-    assert [one["fault"] for one in ask(f"{steps(1, 5)}{line}\n")[1]] == [fault]
+    assert [finding["fault"] for finding in ask(f"{steps(1, 5)}{line}\n")[1]] == [fault]
 
 
 @pytest.mark.parametrize(
@@ -229,7 +232,7 @@ def test_echoes_of_one_nvlink_in_the_logs_of_a_rack(link: str, later: str, nodes
     text = line.format("07:00:00", "n7", 900, "149, NETIR_LINK_DOWN", "09", words)
     for number in (1, 2):
         text += line.format(later, f"n{number}", 5000 * number, "145, RLW_RXPIPE", link, words)
-    assert {one["subject"]["node"] for one in ask(text)[1]} == nodes
+    assert {finding["subject"]["node"] for finding in ask(text)[1]} == nodes
 
 
 @pytest.mark.parametrize(
@@ -246,7 +249,7 @@ def test_echoes_of_one_nvlink_in_the_logs_of_a_rack(link: str, later: str, nodes
 )
 def test_what_is_pasted_below_the_reasons_of_sinfo_names_no_further_node(below):
     status, found, _ = ask(f"{REASONS}{below}\n")
-    assert (status, [one["subject"] for one in found]) == (1, [{"node": "n4"}])
+    assert (status, [finding["subject"] for finding in found]) == (1, [{"node": "n4"}])
 
 
 @pytest.mark.parametrize(("pid", "count"), [(1, 0), (7, 1)])

@@ -32,7 +32,7 @@ PAGE = '# t=0\nDCGM_FI_DEV_ROW_REMAP_FAILURE{gpu="5",UUID="GPU-5",Hostname="n1"}
 
 def call(*arguments: str | Path, stdin: bytes | None = None) -> Result:
     return CliRunner().invoke(
-        inspect, [str(one) for one in arguments], input=stdin, standalone_mode=False
+        inspect, [str(argument) for argument in arguments], input=stdin, standalone_mode=False
     )
 
 
@@ -43,7 +43,7 @@ def run(*arguments: str | Path, stdin: bytes | None = None) -> tuple[int, list[d
         "-m",
         "outrider.cli.shell",
         "inspect",
-        *(str(one) for one in arguments),
+        *(str(argument) for argument in arguments),
     ]
     done = subprocess.run(command, input=stdin, capture_output=True, timeout=60)
     lines = done.stdout.decode().splitlines()
@@ -163,7 +163,7 @@ def test_analyzes_what_a_cut_archive_still_holds(
     for first, expected in ((LOST.encode(), 1), (b"", 2)):
         path.write_bytes(pack(first + rest)[:-5000])
         status, found, message = run(path, "--json")
-        assert (status, [one["fault"] for one in found]) == (
+        assert (status, [finding["fault"] for finding in found]) == (
             expected,
             ["gpu.fallen_off_bus"] if first else [],
         )
@@ -175,11 +175,11 @@ def test_reads_folder_of_several_kinds_and_skips_other_files(log: Path, tmp_path
     (tmp_path / "picture").write_bytes(b"\x89PNG\r\n\x1a\n" + bytes(range(256)) * 10)
     (tmp_path / "damaged.gz").write_bytes(b"\x1f\x8bnot gzip at all")
     status, found, message = run(tmp_path, "--json")
-    assert status == 1 and {one["fault"] for one in found} == {
+    assert status == 1 and {finding["fault"] for finding in found} == {
         "gpu.fallen_off_bus",
         "gpu.row_remap_failed",
     }
-    assert all("file" in one["evidence"][0] for one in found)
+    assert all("file" in finding["evidence"][0] for finding in found)
     assert [name in message for name in ("skipped", "picture", "damaged.gz")] == [True] * 3
 
 

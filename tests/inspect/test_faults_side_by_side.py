@@ -50,20 +50,20 @@ def findings(folder: Path, kind: str, text: str, context: dict[str, Any]) -> lis
     path = folder / "input.txt"
     path.write_text(text)
     found = analyzer_of(kind)([Source(path)], make_context(context))
-    return [one for one in found if one.response not in ("ignore", "watch")]
+    return [finding for finding in found if finding.response not in ("ignore", "watch")]
 
 
 @pytest.mark.parametrize("name", LOGS)
 def test_kernel_log_reports_each_fault(tmp_path: Path, name: str) -> None:
     text, wanted = LOGS[name]
-    assert {one.fault for one in findings(tmp_path, "kmsg", text, {})} == wanted
+    assert {finding.fault for finding in findings(tmp_path, "kmsg", text, {})} == wanted
 
 
 def test_all_gpus_that_are_lost_together_are_named(tmp_path: Path) -> None:
     text = lost_gpu("07:00:21", "0000:3a:00.0") + lost_gpu("07:00:21", "0000:5d:00.0")
-    (one,) = findings(tmp_path, "kmsg", text, {})
-    assert {mark.pci for mark in one.xids} == {"0000:3a:00", "0000:5d:00"}
-    assert "0000:5d:00" in one.explanation
+    (finding,) = findings(tmp_path, "kmsg", text, {})
+    assert {mark.pci for mark in finding.xids} == {"0000:3a:00", "0000:5d:00"}
+    assert "0000:5d:00" in finding.explanation
 
 
 def test_nvlink_number_is_that_of_the_named_gpu(tmp_path: Path) -> None:
@@ -71,8 +71,8 @@ def test_nvlink_number_is_that_of_the_named_gpu(tmp_path: Path) -> None:
     line += "0x0, 0x0, 0x0, 0x0, 0x0)\n"
     # The first line only reacts to an error elsewhere, the second one reports bad hardware.
     text = line.format("2a", 5, "0x100000") + line.format("ba", 9, "0x10000")
-    (one,) = findings(tmp_path, "kmsg", text, {})
-    assert (one.subject.pci, one.subject.link) == ("0000:ba:00", 9)
+    (finding,) = findings(tmp_path, "kmsg", text, {})
+    assert (finding.subject.pci, finding.subject.link) == ("0000:ba:00", 9)
 
 
 def test_gpu_lost_after_a_harmless_reboot_is_reported_live(tmp_path: Path) -> None:
@@ -87,7 +87,7 @@ def test_gpu_lost_after_a_harmless_reboot_is_reported_live(tmp_path: Path) -> No
             data = {"pci": "0000:4f:00", "boot": "b2"}
             lines.append({"t": 21, "kind": "xid", "node": "a", "value": 79, "data": data})
     found = findings(tmp_path, "trace", "\n".join(map(json.dumps, lines)), {})
-    assert [one.fault for one in found] == ["gpu.fallen_off_bus"]
+    assert [finding.fault for finding in found] == ["gpu.fallen_off_bus"]
 
 
 def test_progress_that_is_repeated_for_the_whole_job_is_no_progress(tmp_path: Path) -> None:
@@ -100,7 +100,7 @@ def test_progress_that_is_repeated_for_the_whole_job_is_no_progress(tmp_path: Pa
         phase = {"t": second, "kind": "phase", "job": "j1", "value": "eval"}
         lines.append({**phase, "data": {"progress": 7}})
     found = findings(tmp_path, "trace", "\n".join(map(json.dumps, lines)), {})
-    assert [one.fault for one in found] == ["job.hang"]
+    assert [finding.fault for finding in found] == ["job.hang"]
 
 
 def test_cancelled_job_of_others_does_not_excuse_a_failure(tmp_path: Path) -> None:
@@ -110,7 +110,9 @@ def test_cancelled_job_of_others_does_not_excuse_a_failure(tmp_path: Path) -> No
         "[h2][rank5] 2026-11-03 04:12:55,117 torch.OutOfMemoryError: CUDA out of memory. "
         "Tried to allocate 3.12 GiB. GPU 1 has a total capacity of 79.11 GiB.\n"
     )
-    assert [one.fault for one in findings(tmp_path, "train_log", text, {"job": "5"})] == ["job.oom"]
+    assert [finding.fault for finding in findings(tmp_path, "train_log", text, {"job": "5"})] == [
+        "job.oom"
+    ]
     assert findings(tmp_path, "train_log", text, {"job": "999"}) == []
 
 
@@ -119,7 +121,7 @@ def nvlink_errors(registers: str, count: int) -> str:
         "[{}.0] NVRM: Xid (PCI:0000:ba:00): 74, NVLink: fatal error detected on link 9({}, 0x0, "
         "0x0)\n"
     )
-    return "".join(line.format(400 * (one + 1), registers) for one in range(count))
+    return "".join(line.format(400 * (index + 1), registers) for index in range(count))
 
 
 @pytest.mark.parametrize(
@@ -136,8 +138,8 @@ def nvlink_errors(registers: str, count: int) -> str:
 def test_registers_of_an_nvlink_error_decide_the_repair(
     tmp_path: Path, registers: str, count: int, response: str, repair: str
 ) -> None:
-    (one,) = findings(tmp_path, "kmsg", nvlink_errors(registers, count), {})
-    assert (one.fault, one.response, one.repair) == ("gpu.nvlink", response, repair)
+    (finding,) = findings(tmp_path, "kmsg", nvlink_errors(registers, count), {})
+    assert (finding.fault, finding.response, finding.repair) == ("gpu.nvlink", response, repair)
 
 
 @pytest.mark.parametrize(
@@ -159,7 +161,7 @@ def test_crash_of_a_process_that_a_memory_error_ended_is_no_error_of_its_own(
     )
     file = tmp_path / "kernel.log"
     file.write_text(text)
-    found = {one.fault for one in analyzer_of("kmsg")([Source(file)], make_context({}))}
+    found = {finding.fault for finding in analyzer_of("kmsg")([Source(file)], make_context({}))}
     assert found == {"gpu.ecc_contained" if code == 94 else "gpu.ecc_uncontained"} | (
         {"job.app_error"} if own_error else set()
     )
@@ -167,14 +169,14 @@ def test_crash_of_a_process_that_a_memory_error_ended_is_no_error_of_its_own(
 
 @pytest.mark.parametrize("registers", ["0x5, 0x0, 0x0", "0x8000004, 0x0, 0x0", "0x0, 0x0, 0x2000"])
 def test_unexpected_nvlink_bits_are_not_harmless(tmp_path: Path, registers: str) -> None:
-    (one,) = findings(tmp_path, "kmsg", nvlink_errors(f"{registers}, 0x0, 0x0", 1), {})
-    assert one.response == "restart"
+    (finding,) = findings(tmp_path, "kmsg", nvlink_errors(f"{registers}, 0x0, 0x0", 1), {})
+    assert finding.response == "restart"
 
 
 def test_parity_error_does_not_hide_a_broken_link(tmp_path: Path) -> None:
     parity = nvlink_errors("0x10, 0x0, 0x0, 0x0, 0x0", 1)
-    (one,) = findings(tmp_path, "kmsg", parity + parity.replace("9(0x10", "4(0x100"), {})
-    assert (one.subject.link, one.repair, len(one.evidence)) == (4, "check_link", 2)
+    (finding,) = findings(tmp_path, "kmsg", parity + parity.replace("9(0x10", "4(0x100"), {})
+    assert (finding.subject.link, finding.repair, len(finding.evidence)) == (4, "check_link", 2)
 
 
 @pytest.mark.parametrize(
@@ -188,5 +190,5 @@ def test_xid_109_follows_only_from_a_recent_fault_of_its_process(
         "[100.0] NVRM: Xid (PCI:0000:3b:00): 31, pid=7, name=a, MMU Fault\n"
         f"[{second}.0] NVRM: Xid (PCI:0000:{bus}:00): 109, pid={pid}, name=a, CTX SWITCH TIMEOUT\n"
     )
-    culprits = {one.culprit for one in findings(tmp_path, "kmsg", text, {})}
+    culprits = {finding.culprit for finding in findings(tmp_path, "kmsg", text, {})}
     assert culprits == ({"gpu"} if blamed else set())

@@ -38,7 +38,7 @@ def xml(uuid: str = "a", failed: str = "Yes", attached: int = 1) -> str:
 
 
 def pdsh(**outputs: str) -> str:
-    hosts = ([f"{host}: {one}\n" for one in text.splitlines()] for host, text in outputs.items())
+    hosts = ([f"{host}: {line}\n" for line in text.splitlines()] for host, text in outputs.items())
     return "".join(chain.from_iterable(zip(*hosts, strict=True)))
 
 
@@ -55,7 +55,7 @@ def syslog(host: str) -> str:
 
 
 def nodes(said: Answer) -> list[str]:
-    return sorted(one.get("node", "") for one in said.subjects)
+    return sorted(subject.get("node", "") for subject in said.subjects)
 
 
 def with_context(folder: Path, text: str, **context: object) -> tuple[int, list[str]]:
@@ -154,7 +154,7 @@ def test_health_watches_of_dcgm_are_read(
     row = 'DCGM_EXP_GPU_HEALTH_STATUS{{gpu="3",UUID="GPU-a",health_watch="{}"}} {}\n'
     said = answer(tmp_path, page=row.format(watch, value) + row.format("SM", 0))
     assert said.status == status
-    assert [one["gpu"] for one in said.subjects] == [3] * (status == 1)
+    assert [subject["gpu"] for subject in said.subjects] == [3] * (status == 1)
 
 
 @pytest.mark.parametrize(("rate", "status"), [(0, 0), (20, 2)])

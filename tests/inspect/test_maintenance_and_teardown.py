@@ -34,16 +34,18 @@ def found(kind: str, text: str, tmp_path: Path, **context: Any) -> list[Finding]
 
 
 def trace(*signals: dict[str, Any]) -> str:
-    return "".join(json.dumps(one) + "\n" for one in (HEADER, *signals))
+    return "".join(json.dumps(record) + "\n" for record in (HEADER, *signals))
 
 
 def test_faults_in_maintenance_are_only_recorded(tmp_path: Path) -> None:
     lost = {"t": 40, "kind": "xid", "node": "n3", "value": 79, "data": {"pci": "0000:3b:00"}}
     on = {"t": 30, "kind": "maintenance", "node": "n3", "value": "on"}
     off = {"t": 35, "kind": "maintenance", "node": "n3", "value": "off"}
-    assert [one.response for one in found("trace", trace(lost), tmp_path)] == ["drain"]
-    assert [one.response for one in found("trace", trace(on, lost), tmp_path)] == ["watch"]
-    assert [one.response for one in found("trace", trace(on, off, lost), tmp_path)] == ["drain"]
+    assert [finding.response for finding in found("trace", trace(lost), tmp_path)] == ["drain"]
+    assert [finding.response for finding in found("trace", trace(on, lost), tmp_path)] == ["watch"]
+    assert [finding.response for finding in found("trace", trace(on, off, lost), tmp_path)] == [
+        "drain"
+    ]
 
 
 def test_teardown_joins_the_incident_of_its_root_cause(

@@ -365,7 +365,7 @@ def test_mig_instances_are_separate_counters(ask) -> None:
 
 def test_skips_a_malformed_line(ask) -> None:
     text = page((0, gpus("DCGM_FI_DEV_ROW_REMAP_FAILURE", g5=1))).replace('gpu="2"', 'gpu="2')
-    assert [one.fault for one in ask(text)] == ["gpu.row_remap_failed"]
+    assert [finding.fault for finding in ask(text)] == ["gpu.row_remap_failed"]
 
 
 def test_refuses_page_without_samples(ask) -> None:

@@ -198,9 +198,12 @@ def test_port_metrics_get_the_expected_answer(ask, name: str) -> None:
 
 
 def test_module_finding_names_model_and_alarm(ask) -> None:
-    (one,) = ask(page((0, agent("n5", flags=["temperature_high_alarm"]))))
-    assert "ACME FR4, serial S7" in one.explanation and "temperature high alarm" in one.explanation
-    assert any('flag="temperature_high_alarm"' in line.text for line in one.evidence)
+    (finding,) = ask(page((0, agent("n5", flags=["temperature_high_alarm"]))))
+    assert (
+        "ACME FR4, serial S7" in finding.explanation
+        and "temperature high alarm" in finding.explanation
+    )
+    assert any('flag="temperature_high_alarm"' in line.text for line in finding.evidence)
 
 
 @pytest.mark.parametrize(
@@ -213,15 +216,17 @@ def test_module_finding_names_model_and_alarm(ask) -> None:
 def test_warnings_and_past_alarms_do_not_page(
     ask, flags: Callable[[float], Rows], state: str
 ) -> None:
-    (one,) = ask(always(lambda t: agent("n5", flags=flags(t))))
-    assert (one.fault, one.response, one.state) == ("nic.degraded", "watch", state)
+    (finding,) = ask(always(lambda t: agent("n5", flags=flags(t))))
+    assert (finding.fault, finding.response, finding.state) == ("nic.degraded", "watch", state)
 
 
 def test_module_alarm_of_a_port_that_is_down_is_evidence(
     ask,
 ) -> None:
-    (one,) = ask(always(lambda t: agent("n5", up=int(t == 0), flags=["receive_power_low_alarm"])))
-    assert one.fault == "nic.down" and "receive power low alarm" in one.explanation
+    (finding,) = ask(
+        always(lambda t: agent("n5", up=int(t == 0), flags=["receive_power_low_alarm"]))
+    )
+    assert finding.fault == "nic.down" and "receive power low alarm" in finding.explanation
 
 
 def test_names_the_lane_that_loses_blocks(ask) -> None:
@@ -234,11 +239,11 @@ def test_names_the_lane_that_loses_blocks(ask) -> None:
             name.format(lane, t * 40 * (lane == 2)) for lane in range(4)
         ]
 
-    (one,) = ask(always(rows))
-    assert one.fault == "link.errors" and "blocks beyond correction" in one.explanation
-    assert "most bad blocks on lane 2" in one.explanation
+    (finding,) = ask(always(rows))
+    assert finding.fault == "link.errors" and "blocks beyond correction" in finding.explanation
+    assert "most bad blocks on lane 2" in finding.explanation
 
 
 def test_few_lost_blocks_do_not_page(ask) -> None:
-    (one,) = ask(always(lambda t: agent("n1", fec_uncorrectable_blocks=t / 10)))
-    assert (one.fault, one.response) == ("link.errors", "watch")
+    (finding,) = ask(always(lambda t: agent("n1", fec_uncorrectable_blocks=t / 10)))
+    assert (finding.fault, finding.response) == ("link.errors", "watch")

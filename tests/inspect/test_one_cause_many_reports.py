@@ -16,7 +16,7 @@ def findings(text: str, *options: str) -> list[dict]:
 
 
 def loud(text: str, *options: str) -> list[dict]:
-    return [one for one in findings(text, *options) if one["response"] != "watch"]
+    return [finding for finding in findings(text, *options) if finding["response"] != "watch"]
 
 
 @pytest.mark.parametrize(("pending", "responses"), [(0, []), (1, ["drain"])])
@@ -26,7 +26,7 @@ def test_remap_that_has_worked_drains_nothing(pending: int, responses: list[str]
         'DCGM_FI_DEV_ROW_REMAP_PENDING{{gpu="0"}} {}\n'
     )
     page = scrape.format(0, 0, 0) + scrape.format(9000, 1, pending)
-    assert [one["response"] for one in loud(page)] == responses
+    assert [finding["response"] for finding in loud(page)] == responses
 
 
 @pytest.mark.parametrize(("units", "is_drained"), [((4, 4, 4), True), ((1, 2, 3), False)])
@@ -37,7 +37,7 @@ def test_unit_that_fails_on_three_days_is_the_gpu(units: tuple, is_drained: bool
         f"{head.format(90_000 * day)}Exception: ESR 0x57c730=0xc04000b\n"
         for day, unit in enumerate(units, 1)
     )
-    assert any(one["response"] == "drain" for one in findings(text)) == is_drained
+    assert any(finding["response"] == "drain" for finding in findings(text)) == is_drained
 
 
 @pytest.mark.parametrize(("losing", "switches"), [(4, ["a"]), (2, []), (8, [])])
@@ -59,7 +59,7 @@ def test_losses_on_all_ports_of_one_leaf_are_that_switch(
         for t in (0, 300)
     )
     found = findings(page, "--context", str(tmp_path / "site.json"))
-    assert [one["subject"].get("switch") for one in found] == switches
+    assert [finding["subject"].get("switch") for finding in found] == switches
 
 
 @pytest.mark.parametrize(
@@ -83,8 +83,10 @@ def test_echoes_of_one_nvlink_in_its_rack_are_one_incident(
         *(xid(10.2, node, 145, "RLW_RXPIPE Fatal XC0 i0 Link -1") for node in ("n1", "n2")),
         *({"t": 11.0, "kind": "process_exit", "job": "j", "rank": n, "value": 1} for n in range(3)),
     ]
-    trace = "\n".join(map(json.dumps, [fleet, *sorted(reports, key=lambda one: one["t"])]))
-    blamed = [one["subject"]["node"] for one in loud(trace) if one["fault"] == "gpu.nvlink"]
+    trace = "\n".join(map(json.dumps, [fleet, *sorted(reports, key=lambda signal: signal["t"])]))
+    blamed = [
+        finding["subject"]["node"] for finding in loud(trace) if finding["fault"] == "gpu.nvlink"
+    ]
     assert sorted(blamed) == nodes
 
 

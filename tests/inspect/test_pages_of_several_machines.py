@@ -70,7 +70,7 @@ def test_usual_labels_name_the_machine(tmp_path: Path, label: str) -> None:
 
 def test_chips_of_one_card_are_judged_each(tmp_path: Path) -> None:
     said = answer(tmp_path, page=ascend(0, ',pcie_bus_info="0000:81:00.0"'))
-    assert [one["gpu"] for one in said.subjects] == [0]
+    assert [subject["gpu"] for subject in said.subjects] == [0]
 
 
 def test_amd_exporter_may_have_any_prefix(tmp_path: Path) -> None:
@@ -152,4 +152,4 @@ def test_echoes_of_an_nvlink_are_joined_in_any_locale(tmp_path: Path, month: str
     )
     echoes = "".join(line.format(month, 1, tray, -1) for tray in (2, 3))
     said = answer(tmp_path, journal=line.format(month, 0, 1, "09") + echoes)
-    assert [one["node"] for one in said.subjects] == ["tray1"]
+    assert [subject["node"] for subject in said.subjects] == ["tray1"]

@@ -69,12 +69,14 @@ def changed(known: list[str], rules: list[re.Pattern[str]]) -> st.SearchStrategy
     """Return real lines, also cut, joined, without their numbers, or made from a rule."""
     real = st.sampled_from(known)
     place = st.integers(0, 200)
-    cut = st.tuples(real, place, real, place).map(lambda one: one[0][: one[1]] + one[2][one[3] :])
+    cut = st.tuples(real, place, real, place).map(
+        lambda drawn: drawn[0][: drawn[1]] + drawn[2][drawn[3] :]
+    )
     other = st.tuples(real, st.sampled_from(NO_NUMBERS), st.integers(0, 12)).map(
-        lambda one: re.sub(
+        lambda drawn: re.sub(
             r"\d+(?:\.\d+)?",
-            lambda word: one[1] if word.start() % 13 == one[2] else word[0],
-            one[0],
+            lambda word: drawn[1] if word.start() % 13 == drawn[2] else word[0],
+            drawn[0],
         )
     )
     made = st.sampled_from(rules).flatmap(st.from_regex)
@@ -90,8 +92,8 @@ def analyzed(text: str, context: dict[str, Any], kind: str) -> list[Finding]:
 
 
 def check(found: list[Finding]) -> None:
-    for one in found:
-        shown = json.loads(json.dumps(one.to_json()))
+    for finding in found:
+        shown = json.loads(json.dumps(finding.to_json()))
         assert shown["response"] in RESPONSES and shown["explanation"]
         assert len(shown["evidence"]) <= 20
 
@@ -167,7 +169,9 @@ def test_folder_of_rank_logs_is_one_incident(tmp_path: Path) -> None:
         )
     sources = [Source(path, file=str(path)) for path in sorted(tmp_path.iterdir())]
     found = analyzer_of("train_log")(sources, make_context({"job": "j1"}))
-    assert [(one.fault, one.subject) for one in found] == [("job.oom", Subject(job="j1", rank=2))]
+    assert [(finding.fault, finding.subject) for finding in found] == [
+        ("job.oom", Subject(job="j1", rank=2))
+    ]
     assert found[0].evidence[0].file == str(tmp_path / "rank_2.log")
 
 

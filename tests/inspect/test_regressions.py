@@ -147,12 +147,12 @@ SILENT = {
 @pytest.mark.parametrize("trace", SILENT.values(), ids=SILENT.keys())
 def test_opens_no_incident(trace: list[Any], tmp_path: Path) -> None:
     status, found = ask(tmp_path, "trace", trace)
-    assert status == 0 and all(one["response"] in ("ignore", "watch") for one in found)
+    assert status == 0 and all(finding["response"] in ("ignore", "watch") for finding in found)
 
 
 def test_driver_call_that_never_returns_pages(tmp_path: Path) -> None:
     status, found = ask(tmp_path, "trace", [fleet(), call(60, 12.0), call(120, 72.0)])
-    assert status == 1 and [(one["fault"], one["response"]) for one in found] == [
+    assert status == 1 and [(finding["fault"], finding["response"]) for finding in found] == [
         ("gpu.driver_hang", "page")
     ]
 
@@ -164,17 +164,21 @@ def test_unstable_nodes_port_is_one_incident(tmp_path: Path) -> None:
         for state in ("down", "up")
     ]
     _, found = ask(tmp_path, "trace", [fleet(until=900.0), *blinks])
-    assert [(one["fault"], one["response"], one["subject"]["nic"]) for one in found] == [
-        ("link.flapping", "page", "mlx5_6")
-    ]
+    assert [
+        (finding["fault"], finding["response"], finding["subject"]["nic"]) for finding in found
+    ] == [("link.flapping", "page", "mlx5_6")]
     assert found[0]["evidence"][0]["text"].startswith("t=50 link t-1 mlx5_6 state=down")
 
 
 def test_idle_gpu_is_named_while_its_job_hangs(tmp_path: Path) -> None:
     trace = [fleet(until=700.0), *cards(20, odd=False), stop_steps(30, None), *cards(90, odd=True)]
-    _, [one] = ask(tmp_path, "trace", trace)
-    assert (one["response"], one["culprit"], one["subject"]["rank"]) == ("restart", "gpu", 22)
-    assert "rank 22 is idle" in one["explanation"]
+    _, [finding] = ask(tmp_path, "trace", trace)
+    assert (finding["response"], finding["culprit"], finding["subject"]["rank"]) == (
+        "restart",
+        "gpu",
+        22,
+    )
+    assert "rank 22 is idle" in finding["explanation"]
 
 
 XID79 = (
@@ -190,9 +194,11 @@ XID31 = (
 def test_program_error_next_to_a_lost_gpu_is_not_an_incident(tmp_path: Path) -> None:
     text = [f"[100.1] {XID31}", f"[900.5] {XID79}"]
     _, found = ask(tmp_path, "kmsg", text, {"node": "n1"})
-    assert [one["fault"] for one in found] == ["gpu.fallen_off_bus"]
+    assert [finding["fault"] for finding in found] == ["gpu.fallen_off_bus"]
     _, shown = ask(tmp_path, "kmsg", text, {"node": "n1"}, "--all")
-    assert ("job.app_error", "ignore") in {(one["fault"], one["response"]) for one in shown}
+    assert ("job.app_error", "ignore") in {
+        (finding["fault"], finding["response"]) for finding in shown
+    }
 
 
 def test_faults_of_two_machines_in_one_journal_are_two_incidents(tmp_path: Path) -> None:
@@ -201,7 +207,7 @@ def test_faults_of_two_machines_in_one_journal_are_two_incidents(tmp_path: Path)
         "2026-06-14T04:00:01.5+00:00 kb kernel: Kernel panic - not syncing: Fatal exception",
     ]
     _, found = ask(tmp_path, None, text)
-    assert {(one["fault"], one["subject"]["node"]) for one in found} == {
+    assert {(finding["fault"], finding["subject"]["node"]) for finding in found} == {
         ("gpu.fallen_off_bus", "ka"),
         ("node.panic", "kb"),
     }
@@ -227,7 +233,7 @@ def test_kernel_line_in_a_job_log_is_the_cause_with_any_prefix(head: str, tmp_pa
         "Timeout(ms)=600000) ran for 600060 milliseconds before timing out."
     )
     _, found = ask(tmp_path, "train_log", [head + XID79, wait], {"job": "j1"})
-    assert [(one["fault"], one["subject"]["node"]) for one in found] == [
+    assert [(finding["fault"], finding["subject"]["node"]) for finding in found] == [
         ("gpu.fallen_off_bus", "n2")
     ]
 
@@ -248,7 +254,9 @@ def test_names_the_node_that_slurm_lost_not_the_reporting_one(tmp_path: Path) ->
         "srun: error: Node failure on n3",
     ]
     _, found = ask(tmp_path, "train_log", text, {"job": "557"})
-    assert [(one["fault"], one["subject"]["node"]) for one in found] == [("node.lost", "n3")]
+    assert [(finding["fault"], finding["subject"]["node"]) for finding in found] == [
+        ("node.lost", "n3")
+    ]
 
 
 def test_waiting_loaders_of_several_machines_blame_storage(tmp_path: Path) -> None:
@@ -265,7 +273,7 @@ def test_waiting_loaders_of_several_machines_blame_storage(tmp_path: Path) -> No
         for r in (0, 3, 4, 7)
     ]
     _, found = ask(tmp_path, "train_log", [*slow, *waits], {"job": "j1", "ranks": ranks})
-    assert [(one["fault"], one["culprit"]) for one in found] == [
+    assert [(finding["fault"], finding["culprit"]) for finding in found] == [
         ("job.dataloader_stall", "storage")
     ]
 
@@ -286,9 +294,9 @@ def test_four_pods_failing_on_one_gpu_blame_the_gpu(tmp_path: Path) -> None:
         for line in (*gauge(3600 * n, pod, 31 if n else 0, 0), *gauge(3600 * n + 60, pod, 31, 1))
     ]
     _, found = ask(tmp_path, "metrics", page)
-    assert [(one["culprit"], one["subject"]["gpu"], one["response"]) for one in found] == [
-        ("gpu", 5, "drain")
-    ]
+    assert [
+        (finding["culprit"], finding["subject"]["gpu"], finding["response"]) for finding in found
+    ] == [("gpu", 5, "drain")]
 
 
 def test_drops_and_retraining_of_one_port_are_one_incident(tmp_path: Path) -> None:
@@ -313,9 +321,10 @@ def test_drops_and_retraining_of_one_port_are_one_incident(tmp_path: Path) -> No
     _, found = ask(
         tmp_path, "metrics", page, {"instances": {f"p{i}:9100": f"p{i}" for i in range(3)}}
     )
-    assert [(one["subject"]["node"], one["subject"]["nic"], one["response"]) for one in found] == [
-        ("p1", "mlx5_2", "page")
-    ]
+    assert [
+        (finding["subject"]["node"], finding["subject"]["nic"], finding["response"])
+        for finding in found
+    ] == [("p1", "mlx5_2", "page")]
 
 
 def test_restart_from_scratch_despite_snapshots_is_a_resume_mismatch(tmp_path: Path) -> None:
@@ -341,7 +350,9 @@ def test_restart_from_scratch_despite_snapshots_is_a_resume_mismatch(tmp_path: P
         *again,
     ]
     _, found = ask(tmp_path, "trace", trace)
-    assert [(one["fault"], one["response"]) for one in found] == [("job.resume_mismatch", "page")]
+    assert [(finding["fault"], finding["response"]) for finding in found] == [
+        ("job.resume_mismatch", "page")
+    ]
     assert "starts over" in found[0]["explanation"]
 
 
@@ -350,8 +361,12 @@ def test_names_the_known_node_instead_of_the_pod(tmp_path: Path) -> None:
         "[pod/train-worker-3/pytorch] [rank27]: torch.AcceleratorError: CUDA error: "
         "uncorrectable ECC error encountered"
     ]
-    _, [one] = ask(tmp_path, "train_log", text, {"job": "j1", "ranks": {"27": ["gn-062", 3]}})
-    assert (one["culprit"], one["subject"]["node"], one["subject"]["rank"]) == ("gpu", "gn-062", 27)
+    _, [finding] = ask(tmp_path, "train_log", text, {"job": "j1", "ranks": {"27": ["gn-062", 3]}})
+    assert (finding["culprit"], finding["subject"]["node"], finding["subject"]["rank"]) == (
+        "gpu",
+        "gn-062",
+        27,
+    )
 
 
 @pytest.mark.parametrize(
@@ -375,7 +390,7 @@ def test_short_link_loss_with_a_broken_transport_is_a_fault(
     stop = [stop_steps(50.0, None)] if hangs else []
     _, found = ask(tmp_path, "trace", [fleet(), link(50, "down"), *stop, link(52.5, "up"), *lost])
     assert [
-        (one["fault"], one["response"])
-        for one in found
-        if one["response"] not in ("ignore", "watch")
+        (finding["fault"], finding["response"])
+        for finding in found
+        if finding["response"] not in ("ignore", "watch")
     ] == expected

@@ -164,18 +164,18 @@ def strongest(found: Iterable[Finding | IncidentChange]) -> Answer:
     """Return the strongest answer at `page` or above."""
     answers = [
         Answer(
-            one.fault,
-            one.response,
-            tuple((key, value) for key, value in _names(one).items() if key in PART_KEYS),
+            finding.fault,
+            finding.response,
+            tuple((key, value) for key, value in _names(finding).items() if key in PART_KEYS),
         )
-        for one in found
-        if RESPONSES.index(one.response) >= RESPONSES.index("page")
+        for finding in found
+        if RESPONSES.index(finding.response) >= RESPONSES.index("page")
     ]
-    return max(answers, key=lambda one: RESPONSES.index(one.response), default=Answer())
+    return max(answers, key=lambda answer: RESPONSES.index(answer.response), default=Answer())
 
 
-def _names(one: Finding | IncidentChange) -> dict[str, Any]:
-    return one.subject.names()
+def _names(result: Finding | IncidentChange) -> dict[str, Any]:
+    return result.subject.names()
 
 
 def live(
@@ -198,8 +198,8 @@ def live(
         dies: when machine n1 stops completely.
         until: later decisions are left out.
     """
-    nodes = sorted({one.node for one in recorded if one.node} | {"n1", "n2"})
-    has_steps = any(one.kind == "step" for one in recorded)
+    nodes = sorted({signal.node for signal in recorded if signal.node} | {"n1", "n2"})
+    has_steps = any(signal.kind == "step" for signal in recorded)
     slots = tuple((node, gpu) for node in nodes for gpu in range(GPUS))
     fleet = Fleet(
         nodes=tuple(_node(node, context or Context()) for node in nodes),
@@ -215,22 +215,23 @@ def live(
     replay = Replay(fleet, Policy(mode="observe"))
     changes: dict[str, IncidentChange] = {}
     decisions = []
-    for signal in sorted([*recorded, *pauses], key=lambda one: one.t):
+    for signal in sorted([*recorded, *pauses], key=lambda signal: signal.t):
         decisions += replay.feed(signal)
     after = 0.0 if has_steps else AFTER_SECONDS  # a job whose steps end hangs
     for decision in [*decisions, *replay.finish(after_seconds=after)]:
         if isinstance(decision, IncidentChange) and decision.t <= until:
             changes[decision.incident] = decision
     return strongest(
-        one
-        for one in changes.values()
+        change
+        for change in changes.values()
         # The exits of the other jobs of a sequel are incidents of their own.
-        if one.event == "confirmed" and (one.fault != "job.rank_exit" or one.subject.job == job)
+        if change.event == "confirmed"
+        and (change.fault != "job.rank_exit" or change.subject.job == job)
     )
 
 
 def _node(name: str, context: Context) -> Node:
-    gpus = {one.index: one for one in context.inventory if one.is_gpu and one.node == name}
+    gpus = {part.index: part for part in context.inventory if part.is_gpu and part.node == name}
     return Node(
         node=name,
         gpus=GPUS,
@@ -321,10 +322,10 @@ def metrics_page(name: str, tmp_path: Path) -> Inspected:
     found = strongest_first(metrics.analyze([Source(path)], context))
     table = read_table([Source(path)], context)
     recorded = [
-        msgspec.structs.replace(one, t=one.t + BEFORE_SECONDS)
-        for one, _ in [*gpu_signals(table, context), *signals(table, context)]
+        msgspec.structs.replace(signal, t=signal.t + BEFORE_SECONDS)
+        for signal, _ in [*gpu_signals(table, context), *signals(table, context)]
     ]
-    recorded.sort(key=lambda one: one.t)
+    recorded.sort(key=lambda signal: signal.t)
     stops = None
     if name in GPUS_STOP:
         stops = GPUS_STOP[name] + BEFORE_SECONDS
@@ -375,7 +376,7 @@ def step_log(name: str, tmp_path: Path) -> Inspected:
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(figures.StepLines, "judge", record)
         found = analyzer_of("train_log")([Source(path)], make_context(case.context))
-    job = next(str(one.job) for one in recorded)
+    job = next(str(signal.job) for signal in recorded)
     return Inspected(strongest(found), recorded, partial(live, job=job))
 
 

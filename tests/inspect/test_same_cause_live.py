@@ -46,15 +46,23 @@ def live(*signals: Signal, has_steps: bool = True) -> tuple[list[IncidentChange]
     )
     replay = Replay(fleet, Policy(mode="act"))
     progress = [Signal(t=n, kind="step", job="j", value=n) for n in range(1, 5) if has_steps]
-    decisions = [one for signal in (*progress, *signals) for one in replay.feed(signal)]
+    decisions = [decision for signal in (*progress, *signals) for decision in replay.feed(signal)]
     decisions += replay.finish(after_seconds=15.0)
-    last = {one.incident: one for one in decisions if isinstance(one, IncidentChange)}
+    last = {
+        decision.incident: decision
+        for decision in decisions
+        if isinstance(decision, IncidentChange)
+    }
     changes = [
-        replay.council.incidents[one.incident].change(one.t, one.event)
-        for one in last.values()
-        if not one.details.merged_into
+        replay.council.incidents[change.incident].change(change.t, change.event)
+        for change in last.values()
+        if not change.details.merged_into
     ]
-    actions = {one.action for one in decisions if isinstance(one, Action) and not one.refused}
+    actions = {
+        decision.action
+        for decision in decisions
+        if isinstance(decision, Action) and not decision.refused
+    }
     return changes, actions
 
 
@@ -70,13 +78,13 @@ def printed(*blocks: str, t: float = 5.0) -> list[Signal]:
         signals += [
             one for _, each in records if (one := error_signal(each, t, node="n2", job="j"))
         ]
-    return [msgspec.structs.replace(one, node="n2", job="j") for one in signals]
+    return [msgspec.structs.replace(signal, node="n2", job="j") for signal in signals]
 
 
-CAUSES = [one for one in MESSAGES.of("job") if one.role == "cause"]
+CAUSES = [entry for entry in MESSAGES.of("job") if entry.role == "cause"]
 
 
-@pytest.mark.parametrize("entry", CAUSES, ids=lambda one: one.name)
+@pytest.mark.parametrize("entry", CAUSES, ids=lambda entry: entry.name)
 def test_every_cause_has_one_answer(entry: Message, tmp_path: Path) -> None:
     text = entry.examples[0]
     (tmp_path / "log").write_text(("" if entry.before_steps else steps(1, 4)) + text)
@@ -94,13 +102,18 @@ def test_training_log_has_one_cause(case: Case, tmp_path: Path) -> None:
     """Where `inspect` names a message, witnesses do so from all lines of that rank."""
     (tmp_path / "log").write_text(case.text, encoding="utf-8")
     found = analyzer_of("train_log")([Source(tmp_path / "log")], make_context(case.context))
-    for one in found:
-        entry = MESSAGES.named(one.data.message or "")
-        if entry and entry.log != "outcome" and one.state == "open" and one.response != "ignore":
-            own = [each for each in printed(case.text) if each.rank in (None, one.subject.rank)]
+    for finding in found:
+        entry = MESSAGES.named(finding.data.message or "")
+        if (
+            entry
+            and entry.log != "outcome"
+            and finding.state == "open"
+            and finding.response != "ignore"
+        ):
+            own = [each for each in printed(case.text) if each.rank in (None, finding.subject.rank)]
             as_rank_3 = [msgspec.structs.replace(each, rank=3) for each in own]
             incidents, _ = live(*as_rank_3, EXIT, has_steps=False)
-            assert [incident.fault for incident in incidents] == [one.fault]
+            assert [incident.fault for incident in incidents] == [finding.fault]
 
 
 @pytest.mark.parametrize(
@@ -176,13 +189,15 @@ def test_last_words_do_nothing_without_an_exit_and_do_not_explain_a_kill() -> No
 
 def test_text_from_the_sdk_is_looked_up() -> None:
     raised = Signal(t=5.0, kind="rank_error", job="j", rank=3, text="KeyError: 'labels'")
-    assert [one.fault for one in live(raised, EXIT)[0]] == ["job.app_error"]
+    assert [incident.fault for incident in live(raised, EXIT)[0]] == ["job.app_error"]
 
 
 def test_error_that_the_job_survived_names_nothing() -> None:
     later = Signal(t=11.0, kind="step", job="j", value=5)
     killed = Signal(t=12.0, kind="process_exit", job="j", rank=3, value=-9)
-    assert [one.fault for one in live(*printed(ECC), later, killed)[0]] == ["job.rank_exit"]
+    assert [incident.fault for incident in live(*printed(ECC), later, killed)[0]] == [
+        "job.rank_exit"
+    ]
 
 
 def test_error_that_is_read_after_the_exit_is_added_to_its_incident() -> None:
@@ -194,8 +209,8 @@ def test_error_that_is_read_after_the_exit_is_added_to_its_incident() -> None:
 @pytest.mark.parametrize("t", [5.5, 6.5])
 def test_printed_error_does_not_hide_the_kernels_report(t: float) -> None:
     xid = Signal(t=t, kind="xid", node="n2", gpu=1, value=95)
-    incidents, actions = live(*sorted([*printed(ECC), EXIT, xid], key=lambda one: one.t))
-    assert "gpu" in [one.culprit for one in incidents] and ("quarantine" in actions)
+    incidents, actions = live(*sorted([*printed(ECC), EXIT, xid], key=lambda signal: signal.t))
+    assert "gpu" in [incident.culprit for incident in incidents] and ("quarantine" in actions)
 
 
 @pytest.mark.parametrize("name", ["amdgpu_uncorrectable", "ascend_heartbeat_lost"])
@@ -254,4 +269,4 @@ def test_a_devices_error_counts_while_a_programs_error_is_handled(error, fault, 
 def test_an_interrupted_run_does_not_excuse_the_failed_start_below_it(tmp_path):
     (tmp_path / "log").write_text("KeyboardInterrupt\na.py: error: unrecognized arguments: -x\n")
     found = analyzer_of("train_log")([Source(tmp_path / "log")], Context())
-    assert [one.data.message for one in found] == ["wrong_arguments"]
+    assert [finding.data.message for finding in found] == ["wrong_arguments"]

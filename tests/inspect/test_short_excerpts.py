@@ -345,7 +345,7 @@ def test_the_rest_of_an_excerpt_decides(tmp_path: Path, text: str, fault: str) -
 def answers(tmp_path: Path, text: str) -> list[tuple[str, str]]:
     """Return fault and culprit of each finding."""
     found = map(json.loads, run(tmp_path, text, "--json").stdout.splitlines())
-    return [(one["fault"], one["culprit"]) for one in found]
+    return [(finding["fault"], finding["culprit"]) for finding in found]
 
 
 @pytest.mark.parametrize("redrawn", [1, 20_000])
@@ -405,7 +405,7 @@ def test_long_log_with_an_unknown_beginning_is_read_to_its_end(tmp_path: Path) -
 )
 def test_boot_lines_show_the_gpu_below_a_port(tmp_path: Path, gpu: str, error: str) -> None:
     lines = [gpu, "pci 0000:3a:00.0: PCI bridge to [bus 3b]", f"pcieport 0000:3a:00.0: {error}"]
-    found = json.loads(run(tmp_path, "\n".join(KERNEL + one for one in lines), "--json").stdout)
+    found = json.loads(run(tmp_path, "\n".join(KERNEL + line for line in lines), "--json").stdout)
     assert (found["culprit"], found["subject"]["pci"]) == ("gpu", "0000:3b:00")
 
 

@@ -16,8 +16,8 @@ from detectors.inspect.output.progress import PROGRESS_FILES_MIN, reading_progre
 def answer(tmp_path: Path, kind: str, text: str) -> Finding:
     file = tmp_path / "input.log"
     file.write_text(text)
-    (one,) = analyzer_of(kind)([Source(file)], make_context({}))
-    return one
+    (finding,) = analyzer_of(kind)([Source(file)], make_context({}))
+    return finding
 
 
 PROTECTION = (
@@ -29,8 +29,12 @@ PROTECTION = (
 def test_refused_local_memory_is_neither_the_program_nor_the_link(tmp_path: Path) -> None:
     at_start = answer(tmp_path, "train_log", PROTECTION.format(4))
     assert (at_start.fault, at_start.culprit) == ("job.start_failed", "node")
-    one = answer(tmp_path, "train_log", "step 1 loss 2.0\n" + PROTECTION.format(4))
-    assert (one.fault, one.culprit, one.repair) == ("job.rank_exit", "none", "investigate")
+    finding = answer(tmp_path, "train_log", "step 1 loss 2.0\n" + PROTECTION.format(4))
+    assert (finding.fault, finding.culprit, finding.repair) == (
+        "job.rank_exit",
+        "none",
+        "investigate",
+    )
     both = answer(
         tmp_path, "train_log", "step 1 loss 2.0\n" + PROTECTION.format(4) + PROTECTION.format(12)
     )
@@ -39,8 +43,8 @@ def test_refused_local_memory_is_neither_the_program_nor_the_link(tmp_path: Path
 
 def test_halted_power_controller_is_a_fault_of_the_gpus_own_processors(tmp_path: Path) -> None:
     text = "[1.0] NVRM: Xid (PCI:0000:4e:00): 62, pid=1, name=python, 2067 00000000\n"
-    one = answer(tmp_path, "kmsg", text)
-    assert (one.fault, one.repair) == ("gpu.gsp_hang", "reset_gpu")
+    finding = answer(tmp_path, "kmsg", text)
+    assert (finding.fault, finding.repair) == ("gpu.gsp_hang", "reset_gpu")
 
 
 def test_lost_carrier_alone_restarts_no_job(tmp_path: Path) -> None:

@@ -101,7 +101,9 @@ def train_estimating(*arguments):
 
 
 def train_transformers(network, folder, attached, sampler):
-    rows = [{"labels": one, "input_ids": [0] * (at % 3)} for at, one in enumerate(network.data)]
+    rows = [
+        {"labels": labels, "input_ids": [0] * (at % 3)} for at, labels in enumerate(network.data)
+    ]
     trainer = transformers.Trainer(
         network,
         transformers.TrainingArguments(
@@ -113,7 +115,7 @@ def train_transformers(network, folder, attached, sampler):
             save_strategy="no",
             disable_tqdm=True,
         ),
-        data_collator=lambda batch: {"labels": torch.stack([one["labels"] for one in batch])},
+        data_collator=lambda batch: {"labels": torch.stack([sample["labels"] for sample in batch])},
         train_dataset=rows,
         eval_dataset=rows[:1],
     )
@@ -195,8 +197,8 @@ def train_with_two_loaders(network, *_):
         network, torch.optim.Adam(network.parameters()), *loaders
     )
     with_accelerate.attach(accelerator, data=first)
-    for one, other in zip(first, second, strict=False):
-        accelerator.backward(model(one + other)["loss"])
+    for batch, other in zip(first, second, strict=False):
+        accelerator.backward(model(batch + other)["loss"])
         optimizer.step()
 
 
@@ -322,12 +324,12 @@ def train_with_checkpoint_hooks(network, folder, attached, _):
     )
     trainer.fit(module, Data())
     best = trainer.lr_scheduler_configs[0].scheduler.best
-    network.record_result([best, *(one.tolist() for one in network.parameters())])
+    network.record_result([best, *(parameter.tolist() for parameter in network.parameters())])
 
 
 class MovingAverage:
     def __init__(self, model):
-        self.values = [one.detach().clone() for one in model.parameters()]
+        self.values = [parameter.detach().clone() for parameter in model.parameters()]
 
     def step(self, model):
         for value, parameter in zip(self.values, model.parameters(), strict=True):

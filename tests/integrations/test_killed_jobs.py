@@ -43,7 +43,7 @@ def cluster(tmp_path_factory):
 
 
 @pytest.mark.parametrize(
-    ("kind", "fault", "sources"), CASES, ids=["-".join(one[:2]) for one in CASES]
+    ("kind", "fault", "sources"), CASES, ids=["-".join(case[:2]) for case in CASES]
 )
 def test_continues_after_the_last_step(cluster, kind, fault, sources):
     found = cluster.trial(kind, fault, 0, settled=True, loaded_by=LOADED_BY.get(kind, ()))
@@ -74,8 +74,8 @@ def test_sharded_ranks_that_get_sigterm_in_different_steps_save_a_common_one(clu
         job.variables["COPY_EVERY_STEP"] = 1
         job.start(0)
         job.until(lambda: all(len(job.lines(rank)) > 2 for rank in (1, 2, 3)), "the others")
-        for one in job.ranks:
-            one.terminate()
+        for process in job.ranks:
+            process.terminate()
         job.until(lambda: any(job.root.glob("*/step-00000001/*.safetensors")), "rank 0")
         (job.folder / "go-on").touch()
         assert until(lambda: newest_step(job.root, job.name), 60) == 2

@@ -65,7 +65,7 @@ def with_transformers(folder, between_steps, batch=2, callbacks=(), **options):
         def on_step_end(self, args, state, control, **_):
             between_steps(state.global_step)
 
-    rows = [{"labels": one} for one in data]
+    rows = [{"labels": labels} for labels in data]
     arguments = transformers.TrainingArguments(
         output_dir=str(folder),
         per_device_train_batch_size=batch,
@@ -91,7 +91,7 @@ def with_transformers(folder, between_steps, batch=2, callbacks=(), **options):
     trainer.add_callback(Between())
     output = trainer.train(resume_from_checkpoint=checkpoint)
     return {
-        "weights": [one.tolist() for one in layers.parameters()],
+        "weights": [parameter.tolist() for parameter in layers.parameters()],
         "best": Path(trainer.state.best_model_checkpoint).name,
         "evaluations without gain": stopping.early_stopping_patience_counter,
         "train_loss": round(output.training_loss, 5),
@@ -217,7 +217,7 @@ def with_lightning(folder, between_steps, accumulate, interval, loader):
         callbacks=[OutriderCallback(save_every_steps=1), Between(), stopping],
     )
     trainer.fit(model, StatefulDataLoader(batch_size=2, **loaders[loader]), data[:1])
-    return [one.tolist() for one in layers.parameters()], trainer.global_step
+    return [parameter.tolist() for parameter in layers.parameters()], trainer.global_step
 
 
 @pytest.mark.parametrize(
@@ -318,8 +318,8 @@ def test_lightning_saves_its_last_step_before_it_moves_the_model(start, tmp_path
     from outrider.snapshots.restore import newest_step
 
     def move_to_cpu(strategy):
-        for one in strategy.lightning_module.parameters():
-            one.data = one.data.clone()
+        for parameter in strategy.lightning_module.parameters():
+            parameter.data = parameter.data.clone()
 
     def train(folder, _):
         import framework_scripts

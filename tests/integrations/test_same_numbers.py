@@ -11,12 +11,15 @@ pytestmark = [pytest.mark.real, pytest.mark.filterwarnings("ignore")]
 #: (moment, finished steps). An epoch has 4 steps, a job 12.
 FAULTS = [("in a step", 2), ("in a step", 4), ("in a step", 6), ("between epochs", 8)]
 JOBS = [
-    *[("train_lightning", one) for one in ("shuffled", "weighted", "wrapped", "wrapped subset")],
+    *[
+        ("train_lightning", order)
+        for order in ("shuffled", "weighted", "wrapped", "wrapped subset")
+    ],
     ("train_lightning", "stream"),
-    *[("train_estimating", one) for one in ("shuffled", "weighted", "wrapped")],
-    *[("train_transformers", one) for one in ("random", "group_by_length")],
-    *[("train_accelerate", one) for one in ("seedable", "shuffled")],
-    *[("train_validating", one) for one in ("each step", "each epoch")],
+    *[("train_estimating", order) for order in ("shuffled", "weighted", "wrapped")],
+    *[("train_transformers", order) for order in ("random", "group_by_length")],
+    *[("train_accelerate", order) for order in ("seedable", "shuffled")],
+    *[("train_validating", when) for when in ("each step", "each epoch")],
 ]
 
 
@@ -152,7 +155,9 @@ def test_lightning_goes_on_when_the_end_of_an_epoch_misses_its_batches(scripts, 
     train = scripts.train_with_callback
     steps, lines = scripts.run_job(tmp_path, train, scripts.Collects, fault=("between epochs", 4))
     assert len(steps) == 12
-    assert any("Collects.on_train_epoch_end ran without its batches" in one for one in lines), lines
+    assert any("Collects.on_train_epoch_end ran without its batches" in line for line in lines), (
+        lines
+    )
 
 
 def test_a_snapshot_without_the_state_of_a_callback_resumes_and_names_it(scripts, tmp_path):

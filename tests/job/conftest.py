@@ -15,9 +15,9 @@ from sdk_fakes import FakeAgent
 
 @pytest.fixture(scope="session")
 def stage():
-    one = Stage()
-    yield one
-    one.close()
+    started = Stage()
+    yield started
+    started.close()
 
 
 @pytest.fixture

@@ -114,7 +114,7 @@ class Stage:
             for rank in range(WORLD)
         ]
         entries = [[json.loads(line) for line in text.splitlines()] for text in texts]
-        return [{entry["step"] for entry in one if "loss" in entry} for one in entries]
+        return [{entry["step"] for entry in of_rank if "loss" in entry} for of_rank in entries]
 
 
 def _serve() -> None:

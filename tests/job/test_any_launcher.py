@@ -178,9 +178,9 @@ def test_a_killed_rank_opens_an_incident_under_every_launcher(
     os.kill(cluster.pid_of(1), signal.SIGKILL)
     (incident,) = cluster.until(
         lambda: [
-            one
-            for one in cluster.ask("/v1/incidents") or ()
-            if one.get("subject", {}).get("job") == name
+            incident
+            for incident in cluster.ask("/v1/incidents") or ()
+            if incident.get("subject", {}).get("job") == name
         ],
         pause_seconds=0.5,
     )

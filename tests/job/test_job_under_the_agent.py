@@ -19,16 +19,20 @@ pytestmark = pytest.mark.real
 
 @pytest.fixture
 def site(tmp_path):
-    one = Site(tmp_path, 1)
-    one.start()
-    until(one.socket.exists, 20)
-    yield one
-    one.close()
+    started = Site(tmp_path, 1)
+    started.start()
+    until(started.socket.exists, 20)
+    yield started
+    started.close()
 
 
 def _signals(site, kind, **data):
-    found = [one for one in list(site.witnesses[0].signals) if one.kind == kind]
-    return [one for one in found if all(one.data.get(key) == value for key, value in data.items())]
+    found = [signal for signal in list(site.witnesses[0].signals) if signal.kind == kind]
+    return [
+        signal
+        for signal in found
+        if all(signal.data.get(key) == value for key, value in data.items())
+    ]
 
 
 def test_publishes_on_a_witness_order_after_the_agent_was_killed(
@@ -36,16 +40,20 @@ def test_publishes_on_a_witness_order_after_the_agent_was_killed(
 ):
     pids = stage.start(tmp_path, agent=site.socket, DRILL_PACE=0.2)
     until(
-        lambda: {one.rank for one in _signals(site, "step") if one.value >= 3} == set(range(WORLD)),
+        lambda: (
+            {signal.rank for signal in _signals(site, "step") if signal.value >= 3}
+            == set(range(WORLD))
+        ),
         30,
     )
     site.processes[0].send_signal(signal.SIGKILL)
     site.processes[0].wait(10)
     site.start()
-    reached = max(one.value for one in _signals(site, "step"))
+    reached = max(signal.value for signal in _signals(site, "step"))
     until(
         lambda: (
-            {one.rank for one in _signals(site, "step") if one.value > reached} == set(range(WORLD))
+            {signal.rank for signal in _signals(site, "step") if signal.value > reached}
+            == set(range(WORLD))
         ),
         30,
     )
@@ -67,10 +75,11 @@ def test_publishes_on_a_witness_order_after_the_agent_was_killed(
     )
     assert stage.wait(pids) == [0] * WORLD
     saved = {
-        one.step: one.manifest["cause"] for one in usable_sets(tmp_path / "snapshots", "j").sets
+        snapshot.step: snapshot.manifest["cause"]
+        for snapshot in usable_sets(tmp_path / "snapshots", "j").sets
     }
     assert saved[committed.value] == "emergency"
     assert stage.records(tmp_path) == undisturbed
     until(lambda: len(_signals(site, "process_exit")) == WORLD, 20)
     farewells = _signals(site, "process_exit")
-    assert {one.data.get("farewell") for one in farewells} == {"end"}
+    assert {signal.data.get("farewell") for signal in farewells} == {"end"}

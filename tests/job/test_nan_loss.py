@@ -124,7 +124,11 @@ def test_reports_a_nan_loss_within_seconds_without_a_restart(site: Site) -> None
     site.bad.touch()
     began = time.monotonic()
     (incident,) = site.until(
-        lambda: [one for one in site.json_lines("incidents") if "confirmed" in one["times"]],
+        lambda: [
+            incident
+            for incident in site.json_lines("incidents")
+            if "confirmed" in incident["times"]
+        ],
         seconds=30,
         pause_seconds=1.0,
     )

@@ -195,7 +195,7 @@ def test_ends_when_every_rank_ended_well() -> None:
             assert job.coordinator.exit_code is None
             job.exit(node, 0, rank)
     assert job.coordinator.exit_code == 0
-    assert all(one.finish == Finish(code=0) for one in job.launchers.values())
+    assert all(launcher.finish == Finish(code=0) for launcher in job.launchers.values())
 
 
 def test_first_failure_gives_the_exit_status() -> None:
@@ -445,7 +445,7 @@ def test_survives_any_sequence_of_faults(seed: int) -> None:
     job = SimulatedJob(nodes=3, spares=2, max_restarts=10_000, wait_seconds=1e6)
     next_number = 5
     for _ in range(12):
-        alive = [one.node for one in job.launchers.values() if one.alive]
+        alive = [launcher.node for launcher in job.launchers.values() if launcher.alive]
         node = chance.choice(alive)
         match chance.choice(["exit", "kill", "cut", "break", "order", "join", "wait"]):
             case "exit" if job.launchers[node].attempt:
@@ -466,7 +466,7 @@ def test_survives_any_sequence_of_faults(seed: int) -> None:
                 next_number += 1
             case _:
                 pass
-        while sum(one.alive for one in job.launchers.values()) < 5:
+        while sum(launcher.alive for launcher in job.launchers.values()) < 5:
             job.join(SimulatedLauncher(f"n{next_number}", next_number))
             next_number += 1
         job.wait(chance.choice([0, 0.3, 3, 8]))
@@ -474,7 +474,9 @@ def test_survives_any_sequence_of_faults(seed: int) -> None:
         job.join(SimulatedLauncher(f"n{next_number}", next_number))
         next_number += 1
     job.wait(200)
-    running = {one.node for one in job.launchers.values() if one.alive and one.attempt}
+    running = {
+        launcher.node for launcher in job.launchers.values() if launcher.alive and launcher.attempt
+    }
     assert running == set(job.running_on)
     assert len(running) == 3
 

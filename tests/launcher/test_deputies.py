@@ -82,9 +82,9 @@ def test_bytes_of_a_start_and_a_restart_grow_with_the_job_not_with_its_square():
 
 def test_a_part_starts_the_same_ranks_as_the_whole():
     parts, wholes = LargeJob(100), LargeJob(100, takes_parts=False)
-    assert sum(not one.is_part for one in parts.starts.values()) == DEPUTIES
-    assert not any(one.is_part for one in wholes.starts.values())
-    assert {one.spares for name, one in wholes.layouts.items()} == {("n0100",)}
+    assert sum(not start.is_part for start in parts.starts.values()) == DEPUTIES
+    assert not any(start.is_part for start in wholes.starts.values())
+    assert {layout.spares for name, layout in wholes.layouts.items()} == {("n0100",)}
     options = LaunchOptions(
         plan=parts.plan,
         node="n",

@@ -77,7 +77,7 @@ def test_launchers_that_start_together_get_one_private_secret(tmp_path: Path) ->
     path = tmp_path / "job/secret"
     with ThreadPoolExecutor(16) as threads:
         assert len(set(threads.map(secret_in_file, [path] * 16))) == 1
-    assert [stat.S_IMODE(one.stat().st_mode) for one in path.parent.iterdir()] == [0o600]
+    assert [stat.S_IMODE(file.stat().st_mode) for file in path.parent.iterdir()] == [0o600]
 
 
 @pytest.mark.parametrize(

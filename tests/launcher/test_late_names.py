@@ -22,4 +22,4 @@ def test_waits_until_the_name_resolves(monkeypatch):
 
 def test_a_pod_knows_its_name_without_dns(monkeypatch):
     monkeypatch.setattr(socket, "gethostname", lambda: "llm-0")
-    assert [launch_plan.is_own_name(one) for one in ("llm-0.llm", "llm-1.llm")] == [True, False]
+    assert [launch_plan.is_own_name(name) for name in ("llm-0.llm", "llm-1.llm")] == [True, False]

@@ -214,5 +214,5 @@ def test_only_ranks_get_the_variables_of_the_launchers_task(job: Job) -> None:
     variables = task | {"PATH": f"{program.parent}:{os.environ['PATH']}", "HOME": str(job.folder)}
     place = (f"--rdzv-endpoint=127.0.0.1:{job.port}", "--nnodes=2")
     launchers = [job.run(n, *RUN, *place, f"--node={n}", "rank.py", **variables) for n in "ab"]
-    assert sorted(end(one)[1] for one in launchers) == ["[rank0] 0\n", "[rank1] 0\n"]
+    assert sorted(end(launcher)[1] for launcher in launchers) == ["[rank0] 0\n", "[rank1] 0\n"]
     assert (job.folder / "seen").read_text() == "config: \n"

@@ -187,7 +187,7 @@ def test_a_repaired_first_node_joins_again_as_a_spare(start: Start, tmp_path: Pa
     until(lambda: len(list(tmp_path.glob("started-2-*"))) == 2)
     repaired = node(0)
     replacement.kill()
-    assert [end(one)[0] for one in (second, repaired)] == [0, 0]
+    assert [end(launcher)[0] for launcher in (second, repaired)] == [0, 0]
 
 
 def test_watched_job_is_restarted_by_order_of_the_witnesses(start: Start, tmp_path: Path) -> None:
@@ -286,7 +286,7 @@ def test_stalled_coordinator_costs_no_restart(start: Start, tmp_path: Path, spar
     launchers[0].send_signal(signal.SIGCONT)
     until(lambda: not is_open(port))
     (tmp_path / "end").touch()
-    assert {end(one)[0] for one in launchers} == {0}
+    assert {end(launcher)[0] for launcher in launchers} == {0}
     assert sorted(path.name for path in tmp_path.glob("started-*")) == [
         "started-1-0",
         "started-1-1",

@@ -43,8 +43,8 @@ def gpus(*indexes: int) -> list[Series]:
     return [gpu(index) for index in indexes]
 
 
-def between(one: Series, start: float, end: float) -> Series:
-    return Series(one.metric, [point for point in one.values if start < point[0] <= end])
+def between(series: Series, start: float, end: float) -> Series:
+    return Series(series.metric, [point for point in series.values if start < point[0] <= end])
 
 
 class Site:
@@ -62,17 +62,19 @@ class Site:
         signals = NodeSignals("n1", NODE)
         for now in range(120, END, 30):
             left_out = hidden(now) if hidden else []
-            piece = [between(one, now - 600, now) for one in store if one not in left_out]
+            piece = [between(series, now - 600, now) for series in store if series not in left_out]
             for reading in signals.read(piece, is_partial=bool(left_out), with_gauges=False):
                 self.observe(msgspec.structs.replace(reading.signal, t=float(now)))
         return self
 
     def faults(self) -> set[tuple[str, str]]:
-        changes = (one for one in self._decisions if isinstance(one, IncidentChange))
-        return {(one.fault, one.response) for one in changes if one.event == "confirmed"}
+        changes = (decision for decision in self._decisions if isinstance(decision, IncidentChange))
+        return {
+            (change.fault, change.response) for change in changes if change.event == "confirmed"
+        }
 
     def takes_out(self) -> bool:
-        actions = {one.action for one in self._decisions if isinstance(one, Action)}
+        actions = {decision.action for decision in self._decisions if isinstance(decision, Action)}
         return bool(actions & {"drain", "quarantine", "restart", "repair"})
 
 
@@ -86,11 +88,13 @@ HEALTHY = {
     "MIG is switched on": [
         *gpus(0, 1, 2),
         gpu(3, (0, 900)),
-        *(gpu(3, (900, END), GPU_I_ID=one) for one in "12"),
+        *(gpu(3, (900, END), GPU_I_ID=instance) for instance in "12"),
     ],
     "MIG is switched off": [*gpus(0, 1, 2), gpu(3, (0, 900), GPU_I_ID="1"), gpu(3, (900, END))],
     "old and new labels overlap": [
-        one for at in range(4) for one in (gpu(at, (0, 1200)), gpu(at, (900, END), UUID=f"x{at}"))
+        series
+        for at in range(4)
+        for series in (gpu(at, (0, 1200)), gpu(at, (900, END), UUID=f"x{at}"))
     ],
     "one gauge ends": [*gpus(0, 1, 2), gpu(3, (0, 900)), gpu(3, name="DCGM_FI_DEV_POWER_USAGE")],
     "an old Xid follows another replica": [*gpus(0, 1, 2, 3), gpu(0, (7, END), name=XID, value=79)],
@@ -191,10 +195,10 @@ def healthy_node() -> Iterator[Series]:
 def test_no_series_that_a_store_drops_without_a_warning_take_a_node_out(seed: int) -> None:
     rng = random.Random(seed)
     store = []
-    for one in healthy_node():
+    for series in healthy_node():
         start, end = sorted(rng.uniform(100, END) for _ in range(2))
-        kept = [point for point in one.values if not start < point[0] < end]
-        store.append(Series(one.metric, kept) if rng.random() < 0.7 else one)
+        kept = [point for point in series.values if not start < point[0] < end]
+        store.append(Series(series.metric, kept) if rng.random() < 0.7 else series)
     assert not Site().watch(store).takes_out()
 
 
@@ -225,7 +229,7 @@ async def test_both_ways_to_flag_an_answer_reach_inspect_and_witnesses(
             return web.json_response({"status": "success", "data": [TEMP]})
         now = float(request.query["time"])
         if "__name__" in request.query["query"]:
-            return web.json_response(answer([between(one, now - 600, now) for one in store]))
+            return web.json_response(answer([between(series, now - 600, now) for series in store]))
         return web.json_response(answer([Series(store[0].metric, value=(now, "4"))]))
 
     site = Site()

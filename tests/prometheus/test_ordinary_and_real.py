@@ -38,7 +38,7 @@ def gpu(index: int, **fields: Value) -> list[dict]:
 
 
 def node(**fields: Value) -> list[dict]:
-    return [one for index in range(4) for one in gpu(index, **fields)]
+    return [series for index in range(4) for series in gpu(index, **fields)]
 
 
 def read(result: list[dict]) -> tuple[int, list[tuple[str, object]], dict]:
@@ -47,7 +47,10 @@ def read(result: list[dict]) -> tuple[int, list[tuple[str, object]], dict]:
         inspect, ["-", "--json"], input=json.dumps(answer), standalone_mode=False
     )
     *found, last = map(json.loads, done.stdout.splitlines())
-    parts = [(one["fault"], one["subject"].get("nic", one["subject"].get("gpu"))) for one in found]
+    parts = [
+        (finding["fault"], finding["subject"].get("nic", finding["subject"].get("gpu")))
+        for finding in found
+    ]
     return done.return_value, parts, last["summary"]
 
 
@@ -100,7 +103,7 @@ def test_links_that_go_down_in_a_boot_do_not_flap(boot: int, fault: str) -> None
 def test_a_gpu_at_its_power_limit_is_slow_only_beside_peers_with_its_load(
     limit: dict[str, float], peers_watts: int, found: list
 ) -> None:
-    peers = [one for at in (1, 2, 3) for one in gpu(at, POWER_USAGE=peers_watts, **limit)]
+    peers = [series for at in (1, 2, 3) for series in gpu(at, POWER_USAGE=peers_watts, **limit)]
     assert read([*gpu(0, POWER_USAGE=698, SM_CLOCK=1590, **limit), *peers])[1] == found
 
 

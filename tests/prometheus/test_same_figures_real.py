@@ -100,7 +100,9 @@ async def test_witnesses_that_were_down_and_nodes_without_agents(
             f'[prometheus]\nurl = "{url}"\ninterval_seconds = 1\n{settings}'
             + "".join(f'[[fleet.nodes]]\nnode = "n{number}"\n' for number in (1, 2))
         )
-        witnesses = [Witness(read_config(tmp_path / "site.toml"), one.name) for one in members]
+        witnesses = [
+            Witness(read_config(tmp_path / "site.toml"), member.name) for member in members
+        ]
         for witness, start_seconds in zip(witnesses, (DAY, DAY / 4, 0), strict=True):
             ready = asyncio.Event()
             running = asyncio.create_task(witness.run(ready.set))
@@ -110,10 +112,12 @@ async def test_witnesses_that_were_down_and_nodes_without_agents(
             run_job(witness, start_seconds)
         headers = {"Authorization": f"Bearer {token}"}
         session = await stack.enter_async_context(aiohttp.ClientSession(headers=headers))
-        own = [one.history.job_states({})["j"].goodput for one in witnesses]
+        own = [witness.history.job_states({})["j"].goodput for witness in witnesses]
         assert own == pytest.approx([0.5, 0.8, 1.0], abs=0.01)
         deadline = time.monotonic() + 120
-        while (found := await figures()) not in [({one}, {1}, {1}) for one in (0.5, 0.8, 1.0)]:
+        while (found := await figures()) not in [
+            ({goodput}, {1}, {1}) for goodput in (0.5, 0.8, 1.0)
+        ]:
             assert time.monotonic() < deadline, found
             await asyncio.sleep(0.3)
         node = await ask(f"{members[0].url}/console/api/node", name="n1")
@@ -123,7 +127,7 @@ async def test_witnesses_that_were_down_and_nodes_without_agents(
 
         monkeypatch.setattr("detectors.witness.history.of_leader.SPELLS_PATH", "/of-last-release")
         while "recorded it: the leader" not in str(
-            [(await ask(f"{one.url}/v1/report"))["notes"] for one in members]
+            [(await ask(f"{member.url}/v1/report"))["notes"] for member in members]
         ):
             assert time.monotonic() < deadline
             await asyncio.sleep(0.3)

@@ -55,7 +55,9 @@ def read(*result: dict, options: tuple[object, ...] = ()) -> tuple[list[dict], d
 
 
 def dated(*result: dict) -> list[tuple[str, float]]:
-    return [(one["fault"], round((one["t"] - T0) / HOUR, 1)) for one in read(*result)[0]]
+    return [
+        (finding["fault"], round((finding["t"] - T0) / HOUR, 1)) for finding in read(*result)[0]
+    ]
 
 
 LOST = "gpu.fallen_off_bus"
@@ -98,7 +100,7 @@ def test_an_error_counts_again_after_its_counter_was_reset() -> None:
 def test_a_port_that_fails_twice_has_two_incidents_and_one_low_sample_is_no_failure() -> None:
     states = {0: 4, 5: 1, 7: 4, 20: 1, 20.02: 4, 30: 1}
     found, _ = read(series("node_infiniband_state_id", states, device="mlx5_0", port="1"))
-    assert [(one["fault"], one["response"], one["healed_t"]) for one in found] == [
+    assert [(finding["fault"], finding["response"], finding["healed_t"]) for finding in found] == [
         ("nic.down", "restart", T0 + 7 * HOUR),
         ("link.flapping", "watch", None),
         ("nic.down", "restart", None),
@@ -174,15 +176,15 @@ JOBS = (
 def test_shows_the_jobs_that_were_hit_and_those_that_it_cannot_explain(tmp_path: Path) -> None:
     (tmp_path / "jobs").write_text(JOBS + "9|cut off")
     (first, second), summary = read(*FAULTY, options=("--sacct", tmp_path / "jobs"))
-    assert [(one["job"], one["name"], one["lost_gpu_hours"]) for one in first["jobs"]] == [
+    assert [(job["job"], job["name"], job["lost_gpu_hours"]) for job in first["jobs"]] == [
         ("1", "a|b", {"idle": 8.0, "repeated": 8.0, "restart": 16 / 6})
     ]
-    assert [(one["job"], one["lost_gpu_hours"]) for one in second["jobs"]] == [
+    assert [(job["job"], job["lost_gpu_hours"]) for job in second["jobs"]] == [
         ("3", None),
         ("4", {"idle": 4.0, "repeated": 1.0, "restart": 4 / 6}),
     ]
     assert summary["gpu_hours_at_stake"] == pytest.approx(21 + 20 / 6)
-    unexplained = [(one["job"], one["was_unseen"]) for one in summary["unexplained"]]
+    unexplained = [(job["job"], job["was_unseen"]) for job in summary["unexplained"]]
     assert unexplained == [("2", False), ("5", True)]
     assert "Not judged: 1 job on nodes without series." in summary["notes"]
     assert summary["unread"] == [f"1 of the rows of {tmp_path / 'jobs'}, first line 11"]

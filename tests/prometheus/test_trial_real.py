@@ -117,7 +117,7 @@ def test_saved_answers_give_the_same_incidents(
     status, output, _ = inspect(tmp_path, "--json")
     missed, extra = site.compare(parsed(output)[0])
     assert (status, extra) == (1, [])
-    assert {one.node for one in missed}.isdisjoint({"gpu-0000", "gpu-0002"})
+    assert {planted.node for planted in missed}.isdisjoint({"gpu-0000", "gpu-0002"})
 
 
 def test_pieces_shrink_to_the_limit_of_the_store(
@@ -131,7 +131,7 @@ def test_pieces_shrink_to_the_limit_of_the_store(
             assert b'prometheus_http_requests_total{code="422"' in page.read()
     found, summary = parsed(output)
     assert (status, summary["unread"]) == (1, [])
-    assert [one["fault"] for one in found] == ["gpu.fallen_off_bus"]
+    assert [finding["fault"] for finding in found] == ["gpu.fallen_off_bus"]
 
 
 def test_token_tenant_and_tls_reach_a_store_that_is_often_busy(
@@ -286,7 +286,9 @@ def test_reads_the_agents_series_and_node_conditions_and_names_stay_text(
         asked += span(start, start + 6 * HOUR)
         found, summary = parsed(inspect(*asked, "--json")[1])
         assert "\x1b" not in inspect(*asked)[1]
-    assert {(one["subject"]["node"], one["fault"], one["t"] - start) for one in found} == {
+    assert {
+        (finding["subject"]["node"], finding["fault"], finding["t"] - start) for finding in found
+    } == {
         (odd, "gpu.row_remap_failed", 3 * HOUR),
         ("n2", "node.reported", 3 * HOUR),
         ("n3", "nic.down", 3 * HOUR),
@@ -314,7 +316,9 @@ def test_faults_that_six_hours_would_hide_are_found(inspect, tmp_path: Path) -> 
     site.write(tmp_path / "data")
     with prometheus(tmp_path) as (url, _):
         found, summary = parsed(inspect("--prometheus", url, *span(site.start, end), "--json")[1])
-    assert [(one["subject"]["node"], one["fault"][:7], one["t"] - t) for one in found] == [
+    assert [
+        (finding["subject"]["node"], finding["fault"][:7], finding["t"] - t) for finding in found
+    ] == [
         (even.name, "nic.dow", 7 - 2 * HOUR),
         (blank.name, "gpu.ecc", 607),
         (short.name, "gpu.ecc", 4087),
@@ -339,4 +343,4 @@ def test_hours_are_searched_where_the_store_refuses_longer_ranges(
         found, summary = parsed(inspect("--prometheus", url, *asked, "--json")[1])
     missed, extra = past_site.compare(found)
     assert (extra, summary["unread"]) == ([], [])
-    assert [one for one in missed if one.t < past_site.start + 6 * HOUR] == []
+    assert [planted for planted in missed if planted.t < past_site.start + 6 * HOUR] == []

@@ -38,10 +38,12 @@ def test_no_variation_invents_misplaces_or_hides_an_incident(
     variations = [Variation(seed, end) for seed in seeds]
     rows = (row for variation in variations for row in variation.rows())
     with STORES[store](tmp_path, variations[0].site.times, rows) as url:
-        results = [(one, asyncio.run(one.inspect(url))) for one in variations]
-    assert {str(one): found for one, past in results if (found := one.problems(past))} == {}
+        results = [(variation, asyncio.run(variation.inspect(url))) for variation in variations]
+    assert {
+        str(variation): found for variation, past in results if (found := variation.problems(past))
+    } == {}
     # Calling everything blind would pass the check above.
-    assert sum(one.count_found(past) for one, past in results) >= 1.25 * len(variations)
+    assert sum(variation.count_found(past) for variation, past in results) >= 1.25 * len(variations)
 
 
 def test_a_fault_of_a_machine_whose_name_was_left_out_is_listed_without_a_node(

@@ -53,17 +53,17 @@ class Watched:
             self.clock.advance(every_seconds)
 
     def confirmed(self) -> list[tuple[str | None, str]]:
-        changes = [one for one in self.decisions if isinstance(one, IncidentChange)]
-        found = {one.incident: one for one in changes if one.event == "confirmed"}
-        return [(one.subject.node, one.fault) for one in found.values()]
+        changes = [decision for decision in self.decisions if isinstance(decision, IncidentChange)]
+        found = {change.incident: change for change in changes if change.event == "confirmed"}
+        return [(change.subject.node, change.fault) for change in found.values()]
 
     def still_open(self) -> list[str]:
-        return [one.fault for one in self.replay.council.open.values()]
+        return [incident.fault for incident in self.replay.council.open.values()]
 
 
 @asynccontextmanager
 async def watching(url: str, t: float, *nodes: str | Node) -> AsyncIterator[Watched]:
-    known = (Node(node=one, gpus=4) if isinstance(one, str) else one for one in nodes)
+    known = (Node(node=node, gpus=4) if isinstance(node, str) else node for node in nodes)
     fleet = Fleet(nodes=tuple(known), witnesses=("w1",))
     site = Watched(ManualClock(t), Replay(fleet, Policy(mode="act")))
     section = PrometheusSection(url=url)
@@ -103,10 +103,10 @@ def as_a_large_fleet(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyP
 async def test_a_fault_is_one_incident(
     past_site: Site, store_url: str, kind: str, readings: int
 ) -> None:
-    fault = next(one for one in past_site.planted if one.kind == kind)
+    fault = next(planted for planted in past_site.planted if planted.kind == kind)
     async with watching(store_url, fault.t - 100, fault.node, "gpu-0016", "gpu-0017") as site:
         await site.read(readings)
-    assert site.confirmed() in [[(fault.node, one)] for one in fault.faults]
+    assert site.confirmed() in [[(fault.node, name)] for name in fault.faults]
 
 
 @pytest.mark.parametrize(
@@ -115,12 +115,12 @@ async def test_a_fault_is_one_incident(
 async def test_the_time_to_detect_starts_at_the_first_sample_of_the_fault(
     past_site: Site, store_url: str, kind: str
 ) -> None:
-    fault = next(one for one in past_site.planted if one.kind == kind)
+    fault = next(planted for planted in past_site.planted if planted.kind == kind)
     first_sample_t = min(t for t in past_site.times if t >= fault.t)
     async with watching(store_url, fault.t - 100, fault.node) as site:
         await site.read(6)
-    changes = (one for one in site.decisions if isinstance(one, IncidentChange))
-    confirmed = next(one for one in changes if one.event == "confirmed")
+    changes = (decision for decision in site.decisions if isinstance(decision, IncidentChange))
+    confirmed = next(change for change in changes if change.event == "confirmed")
     seconds = detection_seconds(updated_record(confirmed, 0.0, None), 1.0)
     assert seconds is not None
     assert seconds["total"] == pytest.approx(confirmed.t - first_sample_t, abs=1)
@@ -145,7 +145,7 @@ async def test_an_xid_from_before_the_start_is_a_warning_while_it_is_shown(
         assert "Xid 79 of unknown age, and so no incident" in site.watch.warnings()[1]
         assert not site.watch.agentless
         await site.read(5, 400)
-        assert not any("Xid 79" in one for one in site.watch.warnings())
+        assert not any("Xid 79" in warning for warning in site.watch.warnings())
 
 
 async def test_a_node_without_series_is_unknown_and_never_lost(
@@ -243,7 +243,7 @@ async def test_the_incident_of_a_store_ends_also_if_the_witnesses_were_restarted
     replay = Replay(fleet, Policy())
     replay.feed(Signal(t=0.0, kind="metrics_store", server="prometheus", value="failed"))
     replay.finish(after_seconds=2000)
-    assert [one.fault for one in replay.council.open.values()] == ["monitor.blind"]
+    assert [incident.fault for incident in replay.council.open.values()] == ["monitor.blind"]
     replay.engines["w1"].suspicions.by_key.clear()
     replay.finish(after_seconds=3000)
     assert not replay.council.open
@@ -278,7 +278,7 @@ async def test_three_witnesses_confirm_a_scraped_xid_and_then_their_blindness(
             assert time.monotonic() < deadline, witnesses[0].warnings(None)
             await asyncio.sleep(0.1)
             views = json.loads(msgspec.json.encode((await witnesses[0].status()).open))
-            faults[:] = sorted(one["fault"] for one in views if one["state"] == "confirmed")
+            faults[:] = sorted(view["fault"] for view in views if view["state"] == "confirmed")
 
     faults: list[str] = []
     with ExitStack() as server:
@@ -296,7 +296,7 @@ async def test_three_witnesses_confirm_a_scraped_xid_and_then_their_blindness(
                 running.append(asyncio.create_task(witness.run(ready.set)))
                 await ready.wait()
             seen = "without an agent: 1 node (n1)"
-            await until(lambda: all(seen in str(one.warnings(None)) for one in witnesses))
+            await until(lambda: all(seen in str(witness.warnings(None)) for witness in witnesses))
             page.append(f'DCGM_FI_DEV_XID_ERRORS{{{labels},err_code="79"}} 79\n')
             await until(lambda: "gpu.fallen_off_bus" in faults and "monitor.blind" not in faults)
             server.close()
@@ -308,9 +308,9 @@ async def test_three_witnesses_confirm_a_scraped_xid_and_then_their_blindness(
                 task.cancel()
             await asyncio.gather(*running, return_exceptions=True)
             await runner.cleanup()
-    assert [one for one in faults if not one.startswith("monitor.")] == ["gpu.fallen_off_bus"]
+    assert [name for name in faults if not name.startswith("monitor.")] == ["gpu.fallen_off_bus"]
     assert "1 node without an agent cannot be watched" in str(status.warnings)
-    assert sum(one.engine.errors for one in witnesses) == 0
+    assert sum(witness.engine.errors for witness in witnesses) == 0
 
 
 async def test_an_exporter_without_values_is_a_blind_spot_until_they_are_back(
@@ -325,7 +325,7 @@ async def test_an_exporter_without_values_is_a_blind_spot_until_they_are_back(
     with prometheus_with(tmp_path, site.times, rows) as url:
         async with watching(url, start, Node(node=blank.name), Node(node=other.name)) as watched:
             await watched.read(5)
-            (gap,) = (one for one in watched.watch.gaps(blank.name) if one.is_blind)
+            (gap,) = (gap for gap in watched.watch.gaps(blank.name) if gap.is_blind)
             assert "NaN or blank" in gap.reason
             assert list(watched.watch.agentless) == [other.name]
             await watched.read(3)

@@ -91,8 +91,11 @@ def test_rail_that_fails_leaf_by_leaf_is_one_incident() -> None:
     signals = [dark(40 + 6 * ((n - 1) // 8) + n / 50, n, 2) for n in range(1, NODES + 1)]
     signals += [dark(120 + n / 50, n, 2, "up") for n in range(1, NODES + 1)]
     lines = run(site(), *signals)
-    [one] = [line for line in final(lines) if line["response"] == "page"]
-    assert (one["subject"], one["event"]) == ({"rail": "mlx5_2"}, "resolved") and harmless(lines)
+    [incident] = [line for line in final(lines) if line["response"] == "page"]
+    assert (incident["subject"], incident["event"]) == (
+        {"rail": "mlx5_2"},
+        "resolved",
+    ) and harmless(lines)
 
 
 @pytest.mark.parametrize("server", [None, "nfs1"])
@@ -102,13 +105,13 @@ def test_mount_that_hangs_on_many_nodes_is_one_incident(
     good = [storage(20 + n / 50, n, True, server=server) for n in range(1, NODES + 1)]
     hung = [storage(60 + n / 3, n, False, server=server) for n in range(1, NODES + 1)]
     lines = run(site(), *good, *hung)
-    [one] = final(lines)
+    [incident] = final(lines)
     assert (
-        one["fault"] == "storage.hang"
-        and one["culprit"] == "storage"
-        and one["subject"]["mount"] == "/ckpt"
+        incident["fault"] == "storage.hang"
+        and incident["culprit"] == "storage"
+        and incident["subject"]["mount"] == "/ckpt"
     )
-    assert "node" not in one["subject"] and harmless(lines)
+    assert "node" not in incident["subject"] and harmless(lines)
 
 
 def test_mount_that_hangs_in_one_rack_blames_the_rack() -> None:
@@ -118,9 +121,9 @@ def test_mount_that_hangs_in_one_rack_blames_the_rack() -> None:
         for n in range(1, NODES + 1)
     ]
     lines = run(site(), *[storage(20 + n / 50, n, True) for n in range(1, NODES + 1)], *hung)
-    [one] = final(lines)
+    [incident] = final(lines)
     assert (
-        one["fault"] == "storage.hang"
-        and one["subject"] == {"rack": "r1", "mount": "/ckpt"}
+        incident["fault"] == "storage.hang"
+        and incident["subject"] == {"rack": "r1", "mount": "/ckpt"}
         and harmless(lines)
     )

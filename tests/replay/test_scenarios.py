@@ -578,8 +578,8 @@ def test_storage_hang_blames_a_single_client_or_the_server() -> None:
         }
 
     good = [op(30 + k, f"n{k}", 0.1) for k in range(1, 5)]
-    [one] = final(run(header(until=100), *good, op(60, "n2", 45.0, False)))
-    assert (one["fault"], one["subject"].get("node")) == ("storage.hang", "n2")
+    [incident] = final(run(header(until=100), *good, op(60, "n2", 45.0, False)))
+    assert (incident["fault"], incident["subject"].get("node")) == ("storage.hang", "n2")
     [all_] = final(
         run(header(until=100), *good, *(op(60 + k, f"n{k}", 45.0, False) for k in range(1, 5)))
     )
@@ -882,7 +882,7 @@ NOTHING: dict[str, tuple[dict[str, Any], list[dict[str, Any]]]] = {
         header(nodes=1, spares=0, until=60, heartbeat_s=None, job=False),
         sorted(
             (beat(t + d, "n1", t) for t in range(1, 60) for d in (0.0, 0.4, 1.7)),
-            key=lambda one: one["t"],
+            key=lambda signal: signal["t"],
         ),
     ),
     "corrected memory errors": (

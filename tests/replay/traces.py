@@ -73,7 +73,7 @@ def run(
     ordered = sorted(signals, key=lambda signal: signal["t"])
     lines, shown = Lines(), []
     for decision in replay.run(
-        read_signals((json.dumps(one).encode() for one in ordered), fleet, "trace")
+        read_signals((json.dumps(record).encode() for record in ordered), fleet, "trace")
     ):
         decisions.append(decision)
         shown.append(msgspec.to_builtins(lines.line(decision)))

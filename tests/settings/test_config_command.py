@@ -45,7 +45,7 @@ def run(*words: str) -> str:
 def test_writes_what_slurm_knows(here: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(first_file, "scontrol", lambda *words: SCONTROL.get(" ".join(words), ""))
     run("init", "--witnesses", "m[1-3]", "--alertmanager", "http://alerts:9093")
-    found = {one.key: one.value for one in settings(Path("outrider.toml"))}
+    found = {setting.key: setting.value for setting in settings(Path("outrider.toml"))}
     assert found["site.name"] == "alps"
     assert found["site.mode"] == "observe"
     assert [found[f"fleet.nodes[{n}].address"] for n in (0, 1)] == ["10.0.9.1", "10.0.9.2"]
@@ -61,10 +61,12 @@ def test_writes_what_slurm_knows(here: Path, monkeypatch: pytest.MonkeyPatch) ->
 def test_one_machine_runs_three_witnesses_with_files_for_their_secrets(here: Path) -> None:
     run("init", "--nodes", "n[1-2]", "--gpus", "8", "--witnesses", "m1")
     members = read_config(here / "outrider.toml").get(WitnessSection).members
-    assert len({(one.address, one.http_port, one.heartbeat_port) for one in members}) == 3
+    assert (
+        len({(member.address, member.http_port, member.heartbeat_port) for member in members}) == 3
+    )
     secrets = sorted((here / "secrets").iterdir())
-    assert [one.name for one in secrets] == ["ledger-key", "node-key", "operator", "viewer"]
-    assert {one.stat().st_mode & 0o777 for one in secrets} == {0o600}
+    assert [secret.name for secret in secrets] == ["ledger-key", "node-key", "operator", "viewer"]
+    assert {secret.stat().st_mode & 0o777 for secret in secrets} == {0o600}
 
 
 @pytest.mark.parametrize(
@@ -93,7 +95,7 @@ def test_shows_each_setting_with_the_line_that_sets_it(here: Path) -> None:
     file = here / "site.toml"
     file.write_text('[site]\nname = "a"\n\n[policy]\njobs = { llm = { hang_seconds = 9.0 } }\n')
     lines = run("show", "--config", str(file), "--json").splitlines()
-    shown = {one["key"]: one for one in map(json.loads, lines)}
+    shown = {setting["key"]: setting for setting in map(json.loads, lines)}
     assert shown["site.name"] == {"key": "site.name", "value": "a", "line": 2}
     assert shown["policy.jobs.llm.hang_seconds"]["value"] == 9.0
     assert "site.mode" not in shown

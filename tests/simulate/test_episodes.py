@@ -57,7 +57,9 @@ def test_ranks_that_end_after_a_fault_open_no_second_incident(fault: str, seed: 
     verdicts = [(right, located) for _, right, located in score.verdicts]
     assert verdicts == [(True, True)], score.verdicts
     assert score.extra_incidents == 0
-    assert sum(one.action == "restart" and one.refused is None for one in record.actions) == 1
+    assert (
+        sum(action.action == "restart" and action.refused is None for action in record.actions) == 1
+    )
 
 
 def test_counts_silent_data_corruption_as_missed() -> None:

@@ -140,7 +140,7 @@ def by_training(record: EpisodeRecord) -> list[Detection]:
 )
 def test_baselines_detect_silence_after_their_published_time_out(name: str, seconds: float) -> None:
     found = detections(SILENT, ("n1",), 1.0)[name]
-    assert [one.node for one in found] == ["n1"]
+    assert [detection.node for detection in found] == ["n1"]
     assert found[0].t - T0 == pytest.approx(seconds, abs=0.01)
 
 
@@ -153,9 +153,9 @@ def test_training_detects_an_exit_at_once_and_a_hang_after_ten_minutes() -> None
     accept = frozenset({"job.hang"})
     fault = InjectedFault(fault="job.hang", t=T0, accept=accept, place={}, stops=True)
     hung = EpisodeRecord(faults=[fault], held_since=T0, end=T0 + 60)
-    assert [one.t for one in by_training(hung)] == [T0 + 600]
+    assert [detection.t for detection in by_training(hung)] == [T0 + 600]
     ended = EpisodeRecord(faults=[fault], held_since=T0, first_exit=(T0 + 2, "n1"), end=T0 + 60)
-    assert [one.node for one in by_training(ended)] == ["n1"]
+    assert [detection.node for detection in by_training(ended)] == ["n1"]
 
 
 @pytest.mark.parametrize("emergency", [False, True])

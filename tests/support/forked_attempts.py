@@ -70,8 +70,8 @@ def start(folder: Path, train, number=1, copies="", arguments=(), **variables):
     def wait():
         status = os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1])
         found = [json.loads(line) for line in output.read_text().splitlines()]
-        lines = [one for one in found if isinstance(one, str)]
-        return status, [one for one in found if not isinstance(one, str)], lines
+        lines = [result for result in found if isinstance(result, str)]
+        return status, [result for result in found if not isinstance(result, str)], lines
 
     return wait
 

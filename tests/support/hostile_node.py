@@ -207,7 +207,7 @@ class _RecordingLedger(SqliteLedger):
     votes: list[Vote]
 
     async def put_votes(self, votes: list[Vote | WitnessView]) -> None:
-        self.votes += [one for one in votes if isinstance(one, Vote)]
+        self.votes += [vote for vote in votes if isinstance(vote, Vote)]
         await super().put_votes(votes)
 
 

@@ -140,7 +140,9 @@ rank_map_dir = "{self.folder}/ranks"
             yield
         finally:
             subprocess.run(["nft", "delete", "table", "inet", self._table], check=True, timeout=10)
-            for node in [one for one in self.nodes if f"agent-{one}" not in self.processes.names]:
+            for node in [
+                node for node in self.nodes if f"agent-{node}" not in self.processes.names
+            ]:
                 self.slurm.begin_node(node)
                 self.processes.start_agent(node)
                 if "DRAIN" in self.slurm.state(node):
@@ -254,27 +256,33 @@ rank_map_dir = "{self.folder}/ranks"
 
     def confirmed(self) -> list[IncidentView]:
         """Return the incidents since `since_t` that need attention."""
-        views = [read_view(IncidentView, one) for one in self._ask("incidents")]
+        views = [read_view(IncidentView, stored) for stored in self._ask("incidents")]
         return [
-            one
-            for one in views
-            if one.needs_attention
-            and one.times.get("confirmed", 0.0) >= self.since_t
-            and not str(one.subject.job).startswith("slurm-")  # of another test on this machine
+            incident
+            for incident in views
+            if incident.needs_attention
+            and incident.times.get("confirmed", 0.0) >= self.since_t
+            and not str(incident.subject.job).startswith(
+                "slurm-"
+            )  # of another test on this machine
         ]
 
     def story(self) -> str:
         """Return the incidents since `since_t` with their actions, also mere suspicions."""
         lines = []
         for listed in self._ask("incidents"):
-            one = read_view(IncidentView, self._ask(f"incidents/{listed['incident']}"))
-            if max(one.times.values(), default=0.0) >= self.since_t:
-                lines += [f"{one.fault} {one.state} {one.times}: {one.explanation}"]
-                lines += [f"  {action}" for action in one.actions]
+            incident = read_view(IncidentView, self._ask(f"incidents/{listed['incident']}"))
+            if max(incident.times.values(), default=0.0) >= self.since_t:
+                lines += [
+                    f"{incident.fault} {incident.state} {incident.times}: {incident.explanation}"
+                ]
+                lines += [f"  {action}" for action in incident.actions]
         return "\n".join(lines)
 
     def wait_for(self, fault: str) -> IncidentView:
-        return self.until(lambda: [one for one in self.confirmed() if one.fault == fault], 30)[0]
+        return self.until(
+            lambda: [incident for incident in self.confirmed() if incident.fault == fault], 30
+        )[0]
 
     def until(self, condition: Callable[[], Any], seconds: float = 180.0) -> Any:
         """Wait for a condition; fail with the state of the site."""
@@ -283,6 +291,11 @@ rank_map_dir = "{self.folder}/ranks"
         except DrillError as error:
             error.add_note(self.slurm.call("squeue", "--states=all"))
             error.add_note(
-                str([(one.fault, one.state, one.explanation) for one in self.confirmed()])
+                str(
+                    [
+                        (incident.fault, incident.state, incident.explanation)
+                        for incident in self.confirmed()
+                    ]
+                )
             )
             raise

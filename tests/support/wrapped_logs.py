@@ -96,7 +96,7 @@ AROUND_LINES: Final[dict[str, Callable[[Lines], str]]] = {
     "quoted": each(lambda n, line: f"> {line}"),
     "quoted twice": each(lambda n, line: f">> > {line}"),
     "indented": each(lambda n, line: f"    {line}"),
-    "in a code block": lambda lines: "```text\n" + "".join(f"{one}\n" for one in lines) + "```\n",
+    "in a code block": lambda lines: "```text\n" + "".join(f"{line}\n" for line in lines) + "```\n",
     "a list": each(lambda n, line: f"- `{line}`"),
     "a table": each(lambda n, line: f"| {HOST} | {line} |"),
     "a terminal's frame": each(lambda n, line: f"\u2502{line}\u2502"),
@@ -104,7 +104,7 @@ AROUND_LINES: Final[dict[str, Callable[[Lines], str]]] = {
         lambda n, line: line.replace("&", "&amp;").replace("<", "&lt;").replace(">", "&gt;")
     ),
     "CRLF": each(lambda n, line: f"{line}\r"),
-    "byte order mark": lambda lines: "\ufeff" + "".join(f"{one}\n" for one in lines),
+    "byte order mark": lambda lines: "\ufeff" + "".join(f"{line}\n" for line in lines),
     "colours": each(lambda n, line: f"\x1b[31m{line}\x1b[0m"),
     "grep -n": each(lambda n, line: f"{n + 12}:{line}"),
     "grep -H": each(lambda n, line: f"/var/log/node.log:{line}"),
@@ -114,7 +114,7 @@ AROUND_LINES: Final[dict[str, Callable[[Lines], str]]] = {
     ),
     "after a chat": lambda lines: (
         "hi, it died again this night, can you have a look?\n\n"
-        + "".join(f"{one}\n" for one in lines)
+        + "".join(f"{line}\n" for line in lines)
         + "\nthanks a lot\n"
     ),
 }

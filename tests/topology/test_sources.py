@@ -139,8 +139,10 @@ def test_reads_a_folder_of_lldp_files(form: str, tmp_path: Path) -> None:
 
 
 def test_reads_lldp_with_one_port_and_notes_a_neighbour_without_a_name(tmp_path: Path) -> None:
-    one = {"via": "LLDP", "chassis": {"id": {"type": "mac", "value": "b8:59"}}}
-    site = read("lldp", json.dumps({"lldp": {"interface": {"ens0": one}}}), tmp_path, "n9.json")
+    neighbor = {"via": "LLDP", "chassis": {"id": {"type": "mac", "value": "b8:59"}}}
+    site = read(
+        "lldp", json.dumps({"lldp": {"interface": {"ens0": neighbor}}}), tmp_path, "n9.json"
+    )
     assert site.nodes == {"n9": Node(node="n9", nics={"ens0": "b8:59"})}
     site = read(
         "lldp", json.dumps({"lldp": {"interface": {"ens0": {"via": "LLDP"}}}}), tmp_path, "n9.json"

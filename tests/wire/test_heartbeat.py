@@ -112,7 +112,7 @@ def test_an_unknown_order_does_not_hide_the_others() -> None:
     body = (
         b'[{"number": 1, "id": "a", "order": "dance"}, {"number": 2, "id": "b", "order": "stop"}]'
     )
-    assert [(one.number, one.order) for one in wire.decode_orders(body)] == [
+    assert [(numbered.number, numbered.order) for numbered in wire.decode_orders(body)] == [
         (1, "unknown"),
         (2, "stop"),
     ]

@@ -118,21 +118,21 @@ def fields(kind: Any, name: str) -> Iterator[tuple[str, bool]]:
         for field in msgspec.structs.fields(kind):
             here = f"{name}.{field.name}"
             yield here, bool(path_fields(kind).get(field.name))
-            for one in (field.type, *typing.get_args(field.type)):
-                yield from fields(one, here)
+            for annotation in (field.type, *typing.get_args(field.type)):
+                yield from fields(annotation, here)
 
 
 def values(value: Any, name: str) -> Iterator[tuple[str, str]]:
     """Yield (name, path) of all settings that are paths."""
     if isinstance(value, tuple):
-        for one in value:
-            yield from values(one, name)
+        for item in value:
+            yield from values(item, name)
     elif isinstance(value, msgspec.Struct):
         kinds = path_fields(type(value))
         for field in type(value).__struct_fields__:
             held, here = getattr(value, field), f"{name}.{field}"
             if kinds.get(field):
-                yield from ((here, one) for one in (held if isinstance(held, tuple) else (held,)))
+                yield from ((here, item) for item in (held if isinstance(held, tuple) else (held,)))
             else:
                 yield from values(held, here)
 
@@ -175,8 +175,8 @@ def test_resolves_default_paths_and_keeps_empty_ones(tmp_path: Path) -> None:
         and config.get(SecuritySection).agent_token_file == ""
     )
     slurm = next(
-        one
-        for name, one in values(config.sections["alerts"], "alerts")
+        item
+        for name, item in values(config.sections["alerts"], "alerts")
         if name == "alerts.slurm.scontrol"
     )
     assert (

@@ -63,7 +63,7 @@ def test_ranks_that_end_one_after_another_share_a_signal_and_a_fault_does_not_wa
         outgoing.flush(rank / 1000)
     assert sent == []
     outgoing.flush(EXPECTED_SECONDS)
-    assert [one.kind for one in sent] == [RANKS] and not has_fault(encode_batch(sent))
+    assert [signal.kind for signal in sent] == [RANKS] and not has_fault(encode_batch(sent))
     outgoing.add(event(1, 0))
     assert len(sent) == 2 and has_fault(encode_batch(sent))
 
@@ -76,7 +76,7 @@ def test_a_repeated_summary_is_dropped_and_its_parts_have_their_own_ids():
     body = encode_batch([msgspec.structs.replace(sent[0], id="n1/boot/1/5")])
     intake = SignalIntake(9)
     signals, last = intake.decode(body, 2.0, 1.0, "boot")
-    assert len({one.id for one in singles(signals)}) == 3 and last == "n1/boot/1/5"
+    assert len({signal.id for signal in singles(signals)}) == 3 and last == "n1/boot/1/5"
     assert intake.decode(body, 2.0, 1.0, "boot") == ([], last)
 
 
@@ -95,7 +95,7 @@ def test_the_first_report_of_a_commit_does_not_wait_and_the_others_share_a_signa
         outgoing.add(event(5, rank))
         assert sent == [event(5, 0)]
     outgoing.add(event(6, 0))
-    assert [one.kind for one in sent] == ["snapshot", RANKS, "snapshot"]
+    assert [signal.kind for signal in sent] == ["snapshot", RANKS, "snapshot"]
 
 
 def test_no_rule_reads_what_ranks_that_say_the_same_may_differ_in():
@@ -117,7 +117,7 @@ def test_ranks_that_finish_a_step_and_enter_a_phase_send_two_signals_in_the_same
         outgoing.add(of_page("step", 5, rank))
         outgoing.add(of_page("phase", "eval", rank))
     outgoing.flush(1.0)
-    assert [(one.kind, one.data["ranks"]) for one in sent] == [
+    assert [(signal.kind, signal.data["ranks"]) for signal in sent] == [
         (kind, list(range(8))) for kind in ("steps", RANKS)
     ]
 

@@ -54,10 +54,10 @@ def tables(kind: Any, path: tuple[str, ...] = ()) -> Iterator[tuple[tuple[str, .
                 tuple: (arguments[:1], here, "[[{}]]"),
                 dict: (arguments[1:2], (*here, "'a.b'"), "[{}]"),
             }
-            for one, place, how in [
+            for annotation, place, how in [
                 inside.get(typing.get_origin(field.type), ((field.type,), here, "[{}]"))
             ]:
-                if isinstance(one[0], type) and issubclass(one[0], msgspec.Struct):
+                if isinstance(annotation[0], type) and issubclass(annotation[0], msgspec.Struct):
                     yield place, how
 
 
@@ -83,7 +83,7 @@ def trace(folder: Path, *lines: dict[str, Any]) -> Path:
 
 
 def warned(command: Any, *arguments: str | Path) -> list[str]:
-    done = CliRunner().invoke(command, [str(one) for one in arguments])
+    done = CliRunner().invoke(command, [str(argument) for argument in arguments])
     assert done.exception is None or isinstance(done.exception, SystemExit), done.output
     assert "unknown key" not in done.stdout
     return [line for line in done.stderr.splitlines() if "unknown key" in line]

@@ -67,7 +67,7 @@ function options(width, series, held, zero) {
   const axis = { stroke: ink("--soft"), grid: line, ticks: line };
   const ticks = (plot, times) => times.map((time) => (plot.scales.x.max - plot.scales.x.min > 86400 ? clock(time).slice(0, 11) : timeOfDay(time)));
   // The legend has the value under the pointer, else the newest.
-  const shown = (plot, value, at, index) => (index === null ? plot.data[at]?.findLast((one) => one !== undefined) : value);
+  const shown = (plot, value, at, index) => (index === null ? plot.data[at]?.findLast((point) => point !== undefined) : value);
   return {
     width, height: HEIGHT, padding: [8, 30, null, null], cursor: { y: false, drag: { x: false } },
     scales: {
@@ -105,8 +105,8 @@ function drawMarks(plot, marks) {
   }
 }
 
-export const incidentMarks = (incidents) => incidents.filter((one) => one.state !== "refuted")
-  .map((one) => ({ wall: Date.parse(one.opened) / 1000, kind: "incident" })).filter((mark) => mark.wall);
+export const incidentMarks = (incidents) => incidents.filter((incident) => incident.state !== "refuted")
+  .map((incident) => ({ wall: Date.parse(incident.opened) / 1000, kind: "incident" })).filter((mark) => mark.wall);
 
 export const MarkLegend = () => html`<ul class="legend soft">
   <li><span class="mark k-incident"></span>${t("incident")}</li>
@@ -114,7 +114,7 @@ export const MarkLegend = () => html`<ul class="legend soft">
   <li><span class="mark k-snapshot"></span>${t("snapshot")}</li></ul>`;
 
 function median({ seconds }) {
-  const known = seconds.filter((one) => one >= 0).sort((one, other) => one - other);
+  const known = seconds.filter((value) => value >= 0).sort((a, b) => a - b);
   return known[(known.length - 1) >> 1] || 1;
 }
 

@@ -9,7 +9,7 @@ function quote(word) {
   if (/^[\w@%+=:,./-]+$/.test(word)) return word;
   if (!UNPRINTABLE.test(word) && !/`| {2}/.test(word)) return `'${word.replaceAll("'", `'"'"'`)}'`;
   const special = word.includes("  ") ? "\\'` " : "\\'`";
-  return `$'${[...word].map((one) => (special.includes(one) || UNPRINTABLE.test(one) ? SHORT_ESCAPES[one] ?? bytes(one) : one)).join("")}'`;
+  return `$'${[...word].map((character) => (special.includes(character) || UNPRINTABLE.test(character) ? SHORT_ESCAPES[character] ?? bytes(character) : character)).join("")}'`;
 }
 
 /** A command with NODE, GPU, PCI, NIC, MOUNT and JOB replaced. A name that another program would take for an option keeps its placeholder. */

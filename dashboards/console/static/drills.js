@@ -32,6 +32,6 @@ export function DrillPage({ name }) {
       rows=${faults.map((fault) => [text(fault.fault), html`<span class=${fault.ok ? "good" : "bad"}>${fault.ok ? t("passed") : t("failed")}</span>`, ...FIGURES.map(([key]) => cell(key, fault[key]))])} />
     ${faults.map((fault, place) => html`<section key=${place} aria-labelledby=${`d-${place}`}><h2 id=${`d-${place}`}>${text(fault.fault)}</h2>
       ${(fault.failures || []).length ? html`<ul class="bad">${fault.failures.map((line, at) => html`<li key=${at}>${text(line)}</li>`)}</ul>` : null}
-      <ol class="timeline">${[...(fault.timeline || [])].sort((one, other) => one[0] - other[0]).map(([at, line], number) => html`<li key=${number}><span class="when">${at >= 0 ? "+" : ""}${Number(at).toFixed(3)} s</span> ${text(line)}</li>`)}</ol></section>`)}
+      <ol class="timeline">${[...(fault.timeline || [])].sort((a, b) => a[0] - b[0]).map(([at, line], number) => html`<li key=${number}><span class="when">${at >= 0 ? "+" : ""}${Number(at).toFixed(3)} s</span> ${text(line)}</li>`)}</ol></section>`)}
     <section aria-labelledby="d-about"><h2 id="d-about">${t("Settings")}</h2><ul>${Object.entries(report.about || {}).map(([key, value]) => html`<li key=${key}><b>${key}</b>: ${text(value)}</li>`)}</ul></section>`;
 }

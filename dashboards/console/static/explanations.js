@@ -23,7 +23,7 @@ export function actionStates(history) {
     if (line.event === "refused") states.set(line.action, { state: "refused", line });
     if (line.event === "action_result") states.set(line.action, { state: text(line.outcome).replace("_", " "), line });
   }
-  return [...states].sort(([one], [other]) => STEPS.indexOf(one) - STEPS.indexOf(other));
+  return [...states].sort(([a], [b]) => STEPS.indexOf(a) - STEPS.indexOf(b));
 }
 
 /** Whether the incident waits for an operator's approval. */

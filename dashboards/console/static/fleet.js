@@ -50,7 +50,7 @@ function LargeFleet({ fleet }) {
   const asked = query.trim().toLowerCase();
   const found = asked ? all.filter((node) => `${fleet.nodes[node]} ${fleet.racks[fleet.rack[node]]}`.toLowerCase().includes(asked)) : [];
   const worst = byRack(all.filter((node) => UNHEALTHY.includes(state.letters[node]) && fleet.racks[fleet.rack[node]]))
-    .sort((one, other) => other[1].length - one[1].length).slice(0, RACKS_MAX);
+    .sort((a, b) => b[1].length - a[1].length).slice(0, RACKS_MAX);
   const name = at >= 0 ? fleet.nodes[at] : null;
   return html`<div class="tools">
       <label>${t("Find node or rack")} <input id="find" type="search" value=${query} onInput=${(event) => setQuery(event.target.value)} /></label>
@@ -61,7 +61,7 @@ function LargeFleet({ fleet }) {
       </select></label>
       <span class="under" role="status" aria-live="polite">${name === null ? t("Point at a node or use the arrow keys.")
         : `${text(name)} · ${t(LETTERS[state.letters[at]] || "unknown")} · ${text(fleet.racks[fleet.rack[at]]) || t("no rack")}${
-          fleet.switch[at].length ? ` · ${fleet.switch[at].map((one) => text(fleet.switches[one])).join(", ")}` : ""}`}</span>
+          fleet.switch[at].length ? ` · ${fleet.switch[at].map((index) => text(fleet.switches[index])).join(", ")}` : ""}`}</span>
     </div>
     ${asked ? html`<p class="soft">${t("{n} found", { n: found.length })}${found.length > FOUND_MAX ? `, ${t("{n} more not shown", { n: found.length - FOUND_MAX })}` : ""}</p>
         <${Racks} nodes=${found.slice(0, FOUND_MAX)} />`
@@ -74,8 +74,8 @@ function LargeFleet({ fleet }) {
 /** Places of the switches and how many of their nodes are not well, most first. */
 function switches(fleet) {
   const counts = fleet.switches.map(() => 0);
-  state.letters.forEach((letter, node) => UNHEALTHY.includes(letter) && fleet.switch[node].forEach((one) => (counts[one] += 1)));
-  return counts.map((count, place) => [place, count]).sort((one, other) => other[1] - one[1] || one[0] - other[0]);
+  state.letters.forEach((letter, node) => UNHEALTHY.includes(letter) && fleet.switch[node].forEach((index) => (counts[index] += 1)));
+  return counts.map((count, place) => [place, count]).sort((a, b) => b[1] - a[1] || a[0] - b[0]);
 }
 
 function Counts() {
@@ -102,8 +102,8 @@ function Unhealthy() {
   const rows = [];
   let count = 0;
   for (const letter of UNHEALTHY) {
-    state.letters.forEach((one, node) => {
-      if (one !== letter) return;
+    state.letters.forEach((stateLetter, node) => {
+      if (stateLetter !== letter) return;
       count += 1;
       if (rows.length < ROWS_MAX) rows.push(node);
     });
@@ -111,7 +111,7 @@ function Unhealthy() {
   const fleet = state.fleet;
   const lines = rows.map((node) => [
     html`<${NodeLink} name=${fleet.nodes[node]} />`, html`<${Chip} state=${LETTERS[state.letters[node]]} />`,
-    text(fleet.racks[fleet.rack[node]]), fleet.switch[node].map((one) => text(fleet.switches[one])).join(", "),
+    text(fleet.racks[fleet.rack[node]]), fleet.switch[node].map((index) => text(fleet.switches[index])).join(", "),
   ]);
   return html`<section aria-labelledby="unhealthy"><h2 id="unhealthy">${t("Unhealthy nodes")} <span class="soft">${count}</span></h2>
     <${Table} caption=${t("Unhealthy nodes")} heads=${[t("node"), t("state"), t("rack"), t("switches")]} rows=${lines} empty=${state.letters.includes("a") || state.status.coverage?.blind_nodes ? t("no fault is seen") : t("all nodes are healthy")} />

@@ -15,7 +15,7 @@ const HARM = { restart: 0, drain: 1, page: 2, watch: 3, ignore: 4 };
 /** Sort open incidents first, by response, then by time. */
 export function sorted(incidents) {
   const key = (incident) => (RANK[incident.state] ?? 5) * 10 + (isOpen(incident) ? (HARM[incident.response] ?? 5) : 0);
-  return incidents.sort((one, other) => key(one) - key(other) || text(other.opened).localeCompare(text(one.opened)));
+  return incidents.sort((a, b) => key(a) - key(b) || text(b.opened).localeCompare(text(a.opened)));
 }
 
 export const Line = ({ incident }) => html`<li class="line">
@@ -51,7 +51,7 @@ export function IncidentsPage() {
     <div class="tools">
       <label>${t("State")} <select value=${filter} onChange=${(event) => (setFilter(event.target.value), setShown(PAGE))}>
         <option value="open">${t("open")}</option><option value="all">${t("all")}</option>
-        ${[...OPEN, "resolved", "refuted"].map((one) => html`<option key=${one} value=${one}>${t(one)}</option>`)}
+        ${[...OPEN, "resolved", "refuted"].map((name) => html`<option key=${name} value=${name}>${t(name)}</option>`)}
       </select></label>
       <${Range} value=${range} set=${setRange} />
       <label>${t("Search")} <input id="search" type="search" value=${query} onInput=${(event) => (setQuery(event.target.value), setShown(PAGE))} /></label>

@@ -15,11 +15,11 @@ const STATES = ["standing", "restarting", "failed", "unknown", "queued", "suspen
 const stepTime = (job) => (job.standing ? t("no steps") : job.step_s === null ? t("unknown") : span(job.step_s));
 const age = (job) => (job.began ? span(Date.now() / 1000 - job.began) : t("unknown"));
 /** The confirmed faults of a job that call for an operator, although it may still make steps. */
-const faultsOf = (job) => [...state.incidents.values()].filter((one) => one.subject?.job === job.job && ["confirmed", "acting"].includes(one.state) && ["page", "restart"].includes(one.response));
+const faultsOf = (job) => [...state.incidents.values()].filter((incident) => incident.subject?.job === job.job && ["confirmed", "acting"].includes(incident.state) && ["page", "restart"].includes(incident.response));
 const isFaulty = (job) => job.state === "running" && faultsOf(job).length > 0;
 const urgency = (job) => STATES.indexOf(job.state) - isFaulty(job) / 2;
 const JobState = ({ job }) => (isFaulty(job)
-  ? html`<span class="chip s-fault">${t("running")}</span>${faultsOf(job).slice(0, 1).map((one) => html`<a href=${link("incident", one.incident)}>${faultText(one.fault, state.faults)}</a>`)}`
+  ? html`<span class="chip s-fault">${t("running")}</span>${faultsOf(job).slice(0, 1).map((incident) => html`<a href=${link("incident", incident.incident)}>${faultText(incident.fault, state.faults)}</a>`)}`
   : html`<${Chip} state=${job.state} />${job.state === "running" && job.phase ? t(text(job.phase)) : ""}`);
 const Standing = ({ job }) => (job.standing ? html`<p class="bad standing" role="status"><${Prose} text=${job.standing} /></p>`
   : job.condition && job.state !== "ended" ? html`<p role="status">${text(job.job)}: ${text(job.condition)}</p>` : null);
@@ -33,7 +33,7 @@ export function JobsPage() {
 /** Jobs, those that need attention first. */
 function JobTable({ jobs, limit = Infinity, isExplained = () => true }) {
   useTopics("incidents");
-  const shown = [...jobs].sort((one, other) => urgency(one) - urgency(other) || text(one.job).localeCompare(text(other.job))).slice(0, limit);
+  const shown = [...jobs].sort((a, b) => urgency(a) - urgency(b) || text(a.job).localeCompare(text(b.job))).slice(0, limit);
   const rows = shown.map((job) => [
     html`<a href=${link("job", job.job)}>${text(job.job)}</a>`, html`<${JobState} job=${job} />`,
     age(job), percent(job.goodput), job.step === null ? t("unknown") : text(job.step), figure(job.loss), stepTime(job), text(job.attempt), text(job.ranks), text(job.nodes),

@@ -46,16 +46,16 @@ export function NodePage({ name }) {
 
 /** What the exporters of a node without an agent show. */
 function Agentless({ seen, unseen }) {
-  const listed = (faults) => faults.map((one) => t(text(one))).join(", ") || t("none");
+  const listed = (faults) => faults.map((fault) => t(text(fault))).join(", ") || t("none");
   return html`<p>${t("This node has no agent. It is watched through Prometheus.")}</p>
     <dl class="facts" id="agentless"><div><dt>${t("seen")}</dt><dd>${listed(seen)}</dd></div><div><dt>${t("not seen")}</dt><dd>${listed(unseen)}</dd></div></dl>`;
 }
 
 function Gauges({ gauges, marks }) {
   const titles = { temp_c: t("GPU temperature, °C"), power_w: t("Power, W"), sm_mhz: t("Clock, MHz"), util: t("Utilization, %") };
-  const read = Object.keys(titles).filter((key) => gauges.some(([, one]) => one[key].some((value) => value !== null)));
+  const read = Object.keys(titles).filter((key) => gauges.some(([, history]) => history[key].some((value) => value !== null)));
   return html`<div class="columns pairs">${read.map((key) => html`<${Plot} key=${key} title=${titles[key]} marks=${marks} zero=${key !== "temp_c"}
-    series=${gauges.map(([gpu, one]) => ({ label: `GPU ${gpu}`, times: one.wall.map(Math.round), values: one[key] }))} />`)}</div>`;
+    series=${gauges.map(([gpu, history]) => ({ label: `GPU ${gpu}`, times: history.wall.map(Math.round), values: history[key] }))} />`)}</div>`;
 }
 
 function Errors({ charts, marks }) {
@@ -68,10 +68,10 @@ function Errors({ charts, marks }) {
 /** A table for each kind of reading: a row for each part, a column for each value that is not zero everywhere. */
 function Readings({ readings }) {
   if (!readings.length) return html`<${Empty} why=${t("No readings yet. To see what the node's collectors can read, run there:")} command="outrider agent --once" />`;
-  return [...new Set(readings.map((one) => one.kind))].map((kind) => {
-    const parts = readings.filter((one) => one.kind === kind).map((one) => ({ ...one, data: { value: one.value, ...one.data, boot: null, observed_s: null } }));
-    const keys = [...new Set(parts.flatMap((one) => Object.keys(one.data).filter((key) => !["", "0"].includes(shown(one.data[key])))))];
-    const rows = parts.map((one) => [part(one.subject), ...keys.map((key) => shown(one.data[key])), html`<${When} wall=${one.wall} />`]);
+  return [...new Set(readings.map((reading) => reading.kind))].map((kind) => {
+    const parts = readings.filter((reading) => reading.kind === kind).map((reading) => ({ ...reading, data: { value: reading.value, ...reading.data, boot: null, observed_s: null } }));
+    const keys = [...new Set(parts.flatMap((reading) => Object.keys(reading.data).filter((key) => !["", "0"].includes(shown(reading.data[key])))))];
+    const rows = parts.map((reading) => [part(reading.subject), ...keys.map((key) => shown(reading.data[key])), html`<${When} wall=${reading.wall} />`]);
     return html`<details key=${kind}><summary>${t(kind)} <span class="soft">${keys.length ? parts.length : t("all zero")}</span></summary>
       <${Table} caption=${t(kind)} heads=${[t("where"), ...keys, t("when")]} rows=${rows} /></details>`;
   });

@@ -56,5 +56,5 @@ export function OutriderPage() {
       <${Decide} id="reset-brake" title=${t("Reset the brake")} path="/v1/reset_brake" body=${{}} what=${t("Allows actions again after a mass failure.")} /></div>` : null}
     <section aria-labelledby="witnesses"><h2 id="witnesses">${t("Witnesses")}</h2><${Table} caption=${t("Witnesses")} heads=${[t("witness"), t("state"), t("role"), t("web page")]} rows=${rows} /></section>
     <section aria-labelledby="warnings"><h2 id="warnings">${t("Warnings")}</h2>${(status.warnings || []).length ? html`<ul>${status.warnings.map((line, place) => html`<li key=${place}>${text(line)}</li>`)}</ul>` : html`<p class="good">${t("none")}</p>`}</section>
-    <section aria-labelledby="signals"><h2 id="signals">${t("Signals received")}</h2><${Table} caption=${t("Signals received")} heads=${[t("kind"), t("number")]} rows=${Object.entries(status.signals || {}).sort((one, other) => other[1] - one[1]).map(([kind, count]) => [kind, text(count)])} /></section>`;
+    <section aria-labelledby="signals"><h2 id="signals">${t("Signals received")}</h2><${Table} caption=${t("Signals received")} heads=${[t("kind"), t("number")]} rows=${Object.entries(status.signals || {}).sort((a, b) => b[1] - a[1]).map(([kind, count]) => [kind, text(count)])} /></section>`;
 }

@@ -28,8 +28,8 @@ export function ReportPage() {
     [t("time to recover"), times(report.recovery)], [t("Incidents"), report.incidents], [t("false alarms"), report.false_alarms.length],
   ];
   const figures = [t("goodput"), t("GPU-hours"), t("GPU-hours lost"), t("interruptions"), "MTBF"];
-  const row = (one) => (one.goodput === null ? [t("unknown"), hours(one.unknown_gpu_hours), "", "", ""]
-    : [percent(one.goodput), hours(one.gpu_hours), hours(one.lost_gpu_hours), one.interruptions, mtbf(one)]);
+  const row = (totals) => (totals.goodput === null ? [t("unknown"), hours(totals.unknown_gpu_hours), "", "", ""]
+    : [percent(totals.goodput), hours(totals.gpu_hours), hours(totals.lost_gpu_hours), totals.interruptions, mtbf(totals)]);
   const incident = (name) => html`<a href=${link("incident", name)}><code>${text(name).slice(0, 8)}</code></a>`;
   return html`${head}${error ? html`<p class="bad" role="alert">${error}</p>` : null}
     <dl class="facts">${facts.map(([title, value]) => html`<div key=${title}><dt>${title}</dt><dd>${text(value)}</dd></div>`)}</dl>
@@ -38,14 +38,14 @@ export function ReportPage() {
     ${report.notes.map((note) => html`<p key=${note} class="bad">${text(note)}</p>`)}
     ${total.gpu_hours ? html`<${Plot} title=${t("GPU-hours over time")} zero=${true} marks=${[]} series=${[[t("trained"), "trained_gpu_hours"], [t("lost"), "lost_gpu_hours"]].map(([label, key]) =>
       ({ label, times: report.columns.map((column) => column.begin), values: report.columns.map((column) => column[key]) }))} />` : null}
-    <${Part} title=${t("GPU-hours lost by cause")} heads=${[t("cause"), t("GPU-hours"), t("share"), t("number")]} rows=${report.causes.map((one) =>
-      [text(one.cause), hours(one.gpu_hours), html`<progress max=${total.lost_gpu_hours} value=${one.gpu_hours} aria-label=${text(one.cause)}></progress>`, one.times])} />
-    ${report.teams.length ? html`<${Part} title=${t("Teams")} heads=${[t("team"), ...figures]} rows=${report.teams.map((one) => [text(one.name), ...row(one)])} />` : null}
-    <${Part} title=${t("Jobs")} heads=${[t("job"), ...figures]} rows=${report.jobs.map((one) => [text(one.name), ...row(one)])} />
+    <${Part} title=${t("GPU-hours lost by cause")} heads=${[t("cause"), t("GPU-hours"), t("share"), t("number")]} rows=${report.causes.map((cause) =>
+      [text(cause.cause), hours(cause.gpu_hours), html`<progress max=${total.lost_gpu_hours} value=${cause.gpu_hours} aria-label=${text(cause.cause)}></progress>`, cause.times])} />
+    ${report.teams.length ? html`<${Part} title=${t("Teams")} heads=${[t("team"), ...figures]} rows=${report.teams.map((team) => [text(team.name), ...row(team)])} />` : null}
+    <${Part} title=${t("Jobs")} heads=${[t("job"), ...figures]} rows=${report.jobs.map((job) => [text(job.name), ...row(job)])} />
     <${Part} title=${t("Waiting for repair")} heads=${[t("node"), t("since"), t("cause"), t("repair"), t("incident")]}
-      rows=${report.waiting.map((one) => [html`<${NodeLink} name=${one.node} />`, html`<${When} wall=${one.begin} />`, text(one.fault), t(text(one.repair)), incident(one.incident)])} />
-    <${Part} title=${t("Repeat offenders")} heads=${[t("node"), t("Incidents"), t("when")]} rows=${report.offenders.map((one) =>
-      [html`<${NodeLink} name=${one.node} />`, Object.entries(one.faults).map(([fault, count]) => `${count} × ${fault}`).join(", "), html`<${When} wall=${one.last} />`])} />
+      rows=${report.waiting.map((entry) => [html`<${NodeLink} name=${entry.node} />`, html`<${When} wall=${entry.begin} />`, text(entry.fault), t(text(entry.repair)), incident(entry.incident)])} />
+    <${Part} title=${t("Repeat offenders")} heads=${[t("node"), t("Incidents"), t("when")]} rows=${report.offenders.map((offender) =>
+      [html`<${NodeLink} name=${offender.node} />`, Object.entries(offender.faults).map(([fault, count]) => `${count} × ${fault}`).join(", "), html`<${When} wall=${offender.last} />`])} />
     ${report.false_alarms.length ? html`<${Part} title=${t("False alarms")} heads=${[t("incident"), t("when"), t("cause"), t("who")]}
-      rows=${report.false_alarms.map((one) => [incident(one.incident), html`<${When} wall=${one.opened} />`, text(one.fault), text(one.false_alarm)])} />` : null}`;
+      rows=${report.false_alarms.map((alarm) => [incident(alarm.incident), html`<${When} wall=${alarm.opened} />`, text(alarm.fault), text(alarm.false_alarm)])} />` : null}`;
 }

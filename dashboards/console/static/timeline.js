@@ -55,7 +55,7 @@ function entries({ history = [], evidence = [] }) {
       said = whole || said;
     }
   }
-  return found.sort((one, other) => one.t - other.t);
+  return found.sort((a, b) => a.t - b.t);
 }
 
 /** Seconds from the fault to the end of its recovery, by part. */

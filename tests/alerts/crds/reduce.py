@@ -73,7 +73,7 @@ def main() -> None:
     source, version = sys.argv[1:]
     crd = yaml.safe_load(sys.stdin)
     spec = crd["spec"]
-    served = {one["name"]: one for one in spec["versions"] if one["served"]}
+    served = {version["name"]: version for version in spec["versions"] if version["served"]}
     print(
         json.dumps(
             {
@@ -86,11 +86,11 @@ def main() -> None:
                 "scope": spec["scope"],
                 "versions": {
                     name: {
-                        "storage": one["storage"],
-                        "status": "status" in (one.get("subresources") or {}),
-                        "schema": reduced(one["schema"]["openAPIV3Schema"]),
+                        "storage": version["storage"],
+                        "status": "status" in (version.get("subresources") or {}),
+                        "schema": reduced(version["schema"]["openAPIV3Schema"]),
                     }
-                    for name, one in served.items()
+                    for name, version in served.items()
                 },
             },
             indent=1,

@@ -149,7 +149,7 @@ def test_a_healthy_pipeline_has_no_culprit(tmp_path: Path, timing: bool) -> None
     stages = pipeline(timing)
     stages[1].batch(2, state="started")
     stages[2].batch(1, state="started")
-    assert verdicts(tmp_path, [one.dump() for one in stages]) == [None, None]
+    assert verdicts(tmp_path, [stage.dump() for stage in stages]) == [None, None]
 
 
 @pytest.mark.parametrize("waits_in", ["collective", "batch"])
@@ -163,14 +163,14 @@ def test_a_stage_that_pauses_is_named_and_its_gpu_is_not_blamed(
             stages[rank].batch(peer, state="started")
         else:
             stages[rank].collective("started")
-    assert verdicts(tmp_path, [one.dump() for one in stages]) == [(2, False)] * 2
+    assert verdicts(tmp_path, [stage.dump() for stage in stages]) == [(2, False)] * 2
 
 
 def test_a_gpu_that_does_not_start_its_batch_is_blamed(tmp_path: Path) -> None:
     stages = pipeline(True)
     for rank, peer in {0: 1, 1: 2, 2: 1, 3: 2}.items():
         stages[rank].batch(peer, state="scheduled" if rank == 2 else "started")
-    assert verdicts(tmp_path, [one.dump() for one in stages]) == [(2, True)] * 2
+    assert verdicts(tmp_path, [stage.dump() for stage in stages]) == [(2, True)] * 2
 
 
 @pytest.mark.parametrize("timing", [False, True])

@@ -57,7 +57,7 @@ def test_flight_records_of_real_pytorch_name_the_late_rank(tmp_path: Path) -> No
     )
     sources = [Source(path, file=str(path)) for path in sorted(tmp_path.glob("trace_rank_*"))]
     found = analyzer_of("dump")(sources, make_context(json.loads('{"job": "j1"}')))
-    assert [(one.fault, one.subject.rank, one.response) for one in found] == [
+    assert [(finding.fault, finding.subject.rank, finding.response) for finding in found] == [
         ("job.hang", 2, "restart")
     ]
     assert found[0].explanation.startswith("Rank 2 never came to all_reduce 4 of group 2")

@@ -336,7 +336,7 @@ def world(odd: dict[int, dict[str, Any] | None], count: int = 8) -> str:
         for rank in members
     }
     shown = [odd.get(rank, usual[rank]) for rank in members]
-    return "".join(json.dumps(one) + "\n" for one in shown if one is not None)
+    return "".join(json.dumps(dump) + "\n" for dump in shown if dump is not None)
 
 
 ALL = list(range(8))
@@ -395,7 +395,7 @@ def pipeline() -> str:
     for rank in range(8):
         stage, tp = rank // 2, [rank // 2 * 2, rank // 2 * 2 + 1]
         name = str(stage + 1)
-        pp = [rank % 2 + 2 * one for one in range(4)]
+        pp = [rank % 2 + 2 * index for index in range(4)]
         groups = {name: (f"tp_{stage}", tp, 50, 50, 50), "9": (f"pp_{rank % 2}", pp, 0, 0, 0)}
         entries = [entry(name, 50, "completed")]
         if rank == 5:
@@ -635,7 +635,7 @@ def test_pickle_and_json_give_the_same_answer(tmp_path: Path) -> None:
         path.write_bytes(pickle.dumps(raw, protocol=2))
         folder.append(Source(path, file=str(path)))
     found = analyzer_of("dump")(folder, make_context(JOB))
-    assert [(one.fault, one.subject.rank) for one in found] == [("job.hang", 5)]
+    assert [(finding.fault, finding.subject.rank) for finding in found] == [("job.hang", 5)]
 
 
 class Bomb:

@@ -63,7 +63,7 @@ def blamed(folder: Path, files: dict[str, bytes]) -> list[tuple[str, int | None]
     sources = [Source(folder / name, file=name) for name in sorted(files)]
     assert {guess_kind(source) for source in sources} == {"dump"}
     found = analyzer_of("dump")(sources, make_context({}))
-    return [(one.culprit, one.subject.rank) for one in found]
+    return [(finding.culprit, finding.subject.rank) for finding in found]
 
 
 @pytest.mark.parametrize("entries", [True, False])

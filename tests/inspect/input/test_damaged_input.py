@@ -99,7 +99,9 @@ def test_endless_line_gives_one_warning(monkeypatch: pytest.MonkeyPatch) -> None
 
 @pytest.mark.parametrize("prefix", [f"{TIME} ", f"{TIME} n1/job ", "job.log:12:", "    12\t"])
 def test_reads_a_traceback_behind_a_prefix(prefix: str) -> None:
-    assert [one["culprit"] for one in findings("-", text=behind(prefix, TRACEBACK))] == ["app"]
+    assert [finding["culprit"] for finding in findings("-", text=behind(prefix, TRACEBACK))] == [
+        "app"
+    ]
 
 
 def test_reads_exports_in_one_line() -> None:
@@ -116,7 +118,7 @@ def test_reads_exports_in_one_line() -> None:
 
 def test_joins_partial_lines_of_each_stream() -> None:
     text = behind(f"{TIME} ", f"stderr P {ECC[:32]}\nstdout F other\nstderr F {ECC[32:]}")
-    assert [one["fault"] for one in findings("-", text=text)] == ["gpu.ecc_contained"]
+    assert [finding["fault"] for finding in findings("-", text=text)] == ["gpu.ecc_contained"]
 
 
 @pytest.mark.parametrize(
@@ -137,7 +139,7 @@ def test_groups_ranks_by_cause(
         end = ends.get(rank, WAIT).format(rank=rank)
         (tmp_path / f"rank_{rank}.log").write_text("step 1 | loss 3.0\n" + end)
     found = findings(tmp_path)
-    assert [one["subject"]["rank"] for one in found] == ranks
+    assert [finding["subject"]["rank"] for finding in found] == ranks
     assert says in found[0]["explanation"]
 
 
@@ -182,7 +184,7 @@ def test_rank_is_the_number_that_differs_between_dumps(tmp_path: Path, name: str
     for rank in range(4):
         status = {"last_enqueued_collective": 5 - (rank == 2), "last_completed_collective": 4}
         (tmp_path / name.format(rank)).write_text(json.dumps({"pg_status": {"0": status}}))
-    assert [one["subject"]["rank"] for one in findings(tmp_path)] == [2]
+    assert [finding["subject"]["rank"] for finding in findings(tmp_path)] == [2]
 
 
 CLOSED = (
@@ -203,7 +205,7 @@ CLOSED = (
 def test_lost_connection_and_late_steps_hide_no_cause(
     error: str, code: int, says: str, late_steps: int
 ) -> None:
-    late = "".join(f"step {2 + one} | loss {3 - one / 99}\n" for one in range(late_steps))
+    late = "".join(f"step {2 + index} | loss {3 - index / 99}\n" for index in range(late_steps))
     end = f"failed (exitcode: {code}) local_rank: 1 (pid: 7) of binary: python\n"
     (found,) = findings("-", text=f"step 1 | loss 3.1\n{error}{late}{CLOSED}{end}")
     assert says in found["explanation"] and found["state"] == "open"

@@ -100,7 +100,7 @@ def test_report_of_the_driver_explains_a_rank_that_stopped_on_its_gpu(
         }
         for rank, started in enumerate((11, 11, 10, 11))
     ]
-    dump.write_text("".join(json.dumps(one) + "\n" for one in records))
+    dump.write_text("".join(json.dumps(record) + "\n" for record in records))
     (joined,) = join(
         {
             "kmsg": analyzer_of("kmsg")([Source(log)], context),

@@ -21,7 +21,7 @@ EXPORTS = {
 @pytest.mark.parametrize(("head", "row"), EXPORTS.values(), ids=EXPORTS.keys())
 def test_machines_of_an_export_are_not_merged(head: str, row: str) -> None:
     found = ask(head + "".join(row.replace("HOST", host) + "\n" for host in ("n1", "n2")))[1]
-    assert [one["subject"].get("node") for one in found] == ["n1", "n2"]
+    assert [finding["subject"].get("node") for finding in found] == ["n1", "n2"]
 
 
 @pytest.mark.parametrize(
@@ -32,7 +32,7 @@ def test_machines_of_an_export_are_not_merged(head: str, row: str) -> None:
     ],
 )
 def test_accounting_may_have_quotes_and_a_last_separator(text: str) -> None:
-    assert [one["fault"] for one in ask(text)[1]] == ["node.lost"]
+    assert [finding["fault"] for finding in ask(text)[1]] == ["node.lost"]
 
 
 @pytest.mark.parametrize(

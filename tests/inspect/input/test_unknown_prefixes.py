@@ -13,7 +13,7 @@ XID = "NVRM: Xid (PCI:0000:4a:00): 79, GPU has fallen off the bus."
 def test_the_host_follows_a_date_in_any_language(month):
     lines = (month + f" 28 10:00:00 {host} kernel: {XID}\n".encode() for host in ("a1", "a2"))
     _, found, _ = ask(b"".join(lines))
-    assert [one["subject"].get("node") for one in found] == ["a1", "a2"]
+    assert [finding["subject"].get("node") for finding in found] == ["a1", "a2"]
 
 
 @pytest.mark.parametrize("separator", [";", "\t", "|"])

@@ -68,9 +68,9 @@ def answer(text: str) -> Answer:
     assert done.exception is None, done.exception
     found = [json.loads(line) for line in done.stdout.splitlines()]
     shown = [
-        (one["fault"], one["response"], one["repair"], one["subject"].get("pci"))
-        for one in found
-        if one["response"] != "watch"
+        (finding["fault"], finding["response"], finding["repair"], finding["subject"].get("pci"))
+        for finding in found
+        if finding["response"] != "watch"
     ]
     return (done.return_value, *sorted(shown, key=str))
 
@@ -113,8 +113,8 @@ def test_each_form_of_a_kernel_log_gives_the_same_findings(form: str) -> None:
 )
 def test_any_log_in_any_form_within_any_text(name: str, form: str, around: list[str]) -> None:
     text = in_kernel_form(LOGS[name], KERNEL_FORMS[form])
-    for one in around:
-        text = AROUND_LINES[one](text.splitlines())
+    for wrapper in around:
+        text = AROUND_LINES[wrapper](text.splitlines())
     assert answer(text) == answer(dmesg(name))
 
 
@@ -125,4 +125,4 @@ def test_reads_driver_reports_in_a_job_log_with_any_prefix(head: str) -> None:
     log = "[rank0]: iteration 1 loss 2.0\n[rank1]: iteration 1 loss 2.0\n" * 3
     assert answer(f"{log}{head}{XID79}\n")[1][0] == "gpu.fallen_off_bus"  # type: ignore[index]
     twice = answer(f"{log}[100.1] {XID79}\n{head}{XID79}\n")
-    assert [one[0] for one in twice[1:]] == ["gpu.fallen_off_bus"]  # type: ignore[index]
+    assert [result[0] for result in twice[1:]] == ["gpu.fallen_off_bus"]  # type: ignore[index]

@@ -434,11 +434,11 @@ SCENARIOS: dict[str, tuple[str, tuple[str, str, str, str] | None]] = {
 @pytest.mark.parametrize("name", SCENARIOS)
 def test_kernel_log_gets_the_expected_answer(ask, name: str) -> None:
     text, wanted = SCENARIOS[name]
-    found = [one for one in ask(text) if one.response not in ("ignore", "watch")]
+    found = [finding for finding in ask(text) if finding.response not in ("ignore", "watch")]
     if wanted is None:
         assert not found, found
     else:
-        assert len(found) == 1, [one.explanation for one in found]
+        assert len(found) == 1, [finding.explanation for finding in found]
         assert (found[0].fault, found[0].culprit, found[0].response, found[0].repair) == wanted
         assert found[0].subject.node == "n1"
 
@@ -451,7 +451,7 @@ def test_a_trap_is_a_crash_of_its_program(ask, trap: str) -> None:
 
 def test_lost_gpu_without_a_job_is_drained(ask) -> None:
     found = ask(xid(1, "3b", 79, "GPU has fallen off the bus."), {**SITE, "job": None})
-    assert [one.response for one in found] == ["drain"]
+    assert [finding.response for finding in found] == ["drain"]
 
 
 def test_subject_has_all_known_names_of_a_gpu(ask) -> None:
@@ -468,7 +468,7 @@ def test_faults_of_two_gpus_hours_apart_are_two_incidents(ask) -> None:
     text = xid(1, "b9", 48, "An uncorrectable double bit error (DBE)") + xid(
         9000, "3b", 79, "GPU has fallen off the bus."
     )
-    assert [one.fault for one in ask(text)] == ["gpu.ecc_uncontained", "gpu.fallen_off_bus"]
+    assert [finding.fault for finding in ask(text)] == ["gpu.ecc_uncontained", "gpu.fallen_off_bus"]
 
 
 def test_marks_the_root_xid(ask) -> None:
@@ -487,9 +487,9 @@ def test_marks_the_root_xid(ask) -> None:
         )
         + xid(1.1, "84", 45, "Ch 3", "pid=1, name=p, ")
     )
-    (one,) = ask(text)
-    assert one.subject.pci == "0000:5c:00"
-    assert [(mark.xid, mark.pci) for mark in one.xids if mark.root] == [(74, "0000:5c:00")]
+    (finding,) = ask(text)
+    assert finding.subject.pci == "0000:5c:00"
+    assert [(mark.xid, mark.pci) for mark in finding.xids if mark.root] == [(74, "0000:5c:00")]
 
 
 def test_separates_machines_in_one_log(ask) -> None:
@@ -499,7 +499,7 @@ def test_separates_machines_in_one_log(ask) -> None:
         + "gn-2: "
         + xid(1, "3b", 119, "Timeout")
     )
-    assert [(one.fault, one.subject.node) for one in ask(text, {})] == [
+    assert [(finding.fault, finding.subject.node) for finding in ask(text, {})] == [
         ("gpu.fallen_off_bus", "gn-1"),
         ("gpu.gsp_hang", "gn-2"),
     ]
@@ -516,8 +516,8 @@ def test_all_links_down_at_one_leaf_blame_the_switch(ask) -> None:
     text = "".join(
         f"[9000.{n}] mlx5_core 0000:{n}d:00.0 mlx5_{n}: Port: 1 Link DOWN\n" for n in range(4)
     )
-    (one,) = ask(text, site)
-    assert (one.fault, one.culprit, one.subject.switch, one.response) == (
+    (finding,) = ask(text, site)
+    assert (finding.fault, finding.culprit, finding.subject.switch, finding.response) == (
         "switch.down",
         "switch",
         "leaf-7",
@@ -570,7 +570,7 @@ ORDINARY = """[    0.000000] Linux version 6.1.0-18 (debian)
 
 
 def test_ordinary_log_has_no_findings(ask) -> None:
-    assert [one for one in ask(ORDINARY) if one.response != "ignore"] == []
+    assert [finding for finding in ask(ORDINARY) if finding.response != "ignore"] == []
 
 
 def test_flood_of_lines_is_one_incident(ask) -> None:
@@ -578,11 +578,11 @@ def test_flood_of_lines_is_one_incident(ask) -> None:
         xid(n / 100, "a3", 119, "Timeout waiting for RPC from GSP!", f"pid={n}, name=reader, ")
         for n in range(5000)
     )
-    (one,) = ask(text)
+    (finding,) = ask(text)
     assert (
-        one.fault == "gpu.gsp_hang"
-        and len(one.evidence) <= 20
-        and "5000 such lines" in one.explanation
+        finding.fault == "gpu.gsp_hang"
+        and len(finding.evidence) <= 20
+        and "5000 such lines" in finding.explanation
     )
 
 
@@ -600,8 +600,8 @@ def test_site_overrides_an_error_code(tmp_path: Path) -> None:
             "63": CodeOverride(response="drain", repair="replace_part", why="the provider's advice")
         }
     )
-    (one,) = analyze([Source(path)], replace(make_context(SITE), overrides=section))
-    assert (one.response, one.repair) == ("drain", "replace_part")
+    (finding,) = analyze([Source(path)], replace(make_context(SITE), overrides=section))
+    assert (finding.response, finding.repair) == ("drain", "replace_part")
 
 
 def test_lost_gpu_keeps_the_uuid_from_driver_start(ask) -> None:
@@ -616,8 +616,8 @@ def test_lost_gpu_without_address_gets_that_of_the_failed_probe(ask) -> None:
         "[21.7] NVRM: fallen off the bus and is not responding to commands.\n"
         "[21.8] nvidia: probe of 0000:b7:00.0 failed with error -1\n"
     )
-    (one,) = ask(text)
-    assert (one.fault, one.subject.pci) == ("gpu.fallen_off_bus", "0000:b7:00")
+    (finding,) = ask(text)
+    assert (finding.fault, finding.subject.pci) == ("gpu.fallen_off_bus", "0000:b7:00")
 
 
 def test_many_remapped_rows_drain_the_machine(ask) -> None:
@@ -663,7 +663,10 @@ def test_answer_does_not_depend_on_the_prefix(ask, name: str) -> None:
     text = SCENARIOS[name][0]
 
     def answer(text: str) -> list[tuple[str, str, str, str | None]]:
-        return [(one.fault, one.response, one.repair, one.subject.pci) for one in ask(text)]
+        return [
+            (finding.fault, finding.response, finding.repair, finding.subject.pci)
+            for finding in ask(text)
+        ]
 
     expected = answer(text)
     for form in (_as_kmsg, _as_journal, _as_iso, _as_tagged):

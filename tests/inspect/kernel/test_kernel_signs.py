@@ -40,7 +40,10 @@ def log(*lines: str, t: int = 900) -> str:
 )
 def test_known_sign_has_a_finding_and_the_status_1(line: str, fault: str, response: str) -> None:
     status, found, _ = ask(BOOT + log(line))
-    assert (status, [(one["fault"], one["response"]) for one in found]) == (1, [(fault, response)])
+    assert (status, [(finding["fault"], finding["response"]) for finding in found]) == (
+        1,
+        [(fault, response)],
+    )
     assert "Nothing." not in CliRunner().invoke(inspect, ["-"], input=log(line)).stdout
 
 
@@ -56,7 +59,7 @@ def test_repeated_crashes_are_not_blamed_on_the_program() -> None:
 
 def test_general_sign_is_left_out_beside_its_cause() -> None:
     found = ask(log("train: page allocation failure: order:4", "Kernel panic - not syncing: a"))[1]
-    assert [one["fault"] for one in found] == ["node.panic"]
+    assert [finding["fault"] for finding in found] == ["node.panic"]
 
 
 @pytest.mark.parametrize(

@@ -31,7 +31,7 @@ TIME = "[ 900.000000] "
 )
 def test_labels_tell_machines_apart(label: str, time: str) -> None:
     _, found, _ = ask("".join(label.format(name) + time + XID for name in ("gpu1", "gpu2")))
-    assert [one["subject"].get("node") for one in found] == ["gpu1", "gpu2"]
+    assert [finding["subject"].get("node") for finding in found] == ["gpu1", "gpu2"]
 
 
 @pytest.mark.parametrize(
@@ -65,7 +65,7 @@ ECC = "RuntimeError: CUDA error: uncorrectable ECC error encountered\n"
 )
 def test_labels_tell_machines_apart_in_a_jobs_log(label: str) -> None:
     _, found, _ = ask(JOB + "".join(label.format(name) + TIME + XID for name in ("gpu1", "gpu2")))
-    assert [one["subject"].get("node") for one in found] == ["gpu1", "gpu2"]
+    assert [finding["subject"].get("node") for finding in found] == ["gpu1", "gpu2"]
 
 
 @pytest.mark.parametrize(
@@ -108,7 +108,7 @@ def test_spellings_of_one_machine_in_prompts_are_one_machine() -> None:
 def test_prompts_tell_the_output_of_tools_apart() -> None:
     form = "root@{}:~# ibstat\nCA 'mlx5_0'\n\tPort 1:\n\t\tState: Initializing\n"
     _, found, _ = ask("".join(map(form.format, ("gpu1", "gpu2"))))
-    assert [one["subject"].get("node") for one in found] == ["gpu1", "gpu2"]
+    assert [finding["subject"].get("node") for finding in found] == ["gpu1", "gpu2"]
 
 
 def test_second_report_of_a_file_is_not_passed_over_silently() -> None:
@@ -123,4 +123,4 @@ def test_prompts_tell_the_reports_of_a_capture_apart() -> None:
         "    Remapped Rows\n        Remapping Failure Occurred   : Yes\n"
     )
     _, found, _ = ask("".join(map(form.format, ("gpu1", "gpu2"))))
-    assert [one["subject"].get("node") for one in found] == ["gpu1", "gpu2"]
+    assert [finding["subject"].get("node") for finding in found] == ["gpu1", "gpu2"]

@@ -76,4 +76,4 @@ def test_failed_row_of_a_diagnostic_is_judged_by_its_test(test: str, message: st
     border = f"+{'-' * 27}+{'-' * 10}+\n"
     rows = (("Diagnostic", "Result"), (test, "Fail"), ("Inforom", "Pass"))
     text = border + "".join(f"| {name:25} | {state:8} |\n" for name, state in rows) + border
-    assert [one["data"]["message"] for one in ask(text)[1]] == [message]
+    assert [finding["data"]["message"] for finding in ask(text)[1]] == [message]

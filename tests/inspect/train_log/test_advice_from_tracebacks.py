@@ -98,7 +98,7 @@ def test_place_does_not_make_an_unknown_error_the_programs() -> None:
     ],
 )
 def test_form_of_an_exception_is_read(text: str, name: str) -> None:
-    assert [one["data"].get("message") for one in findings(text)] == [name]
+    assert [finding["data"].get("message") for finding in findings(text)] == [name]
 
 
 @pytest.mark.parametrize(

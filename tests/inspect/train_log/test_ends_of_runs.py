@@ -36,7 +36,7 @@ def answer(text: str) -> tuple[int | str, list[str]]:
     """Return the exit status or the refusal, and the entry or else the fault of each finding."""
     done = CliRunner().invoke(inspect, ["--json", "-"], input=text, standalone_mode=False)
     found = [json.loads(line) for line in done.stdout.splitlines()]
-    names = [one.get("data", {}).get("message") or one["fault"] for one in found]
+    names = [finding.get("data", {}).get("message") or finding["fault"] for finding in found]
     return str(done.exception) if done.exception else done.return_value, names
 
 

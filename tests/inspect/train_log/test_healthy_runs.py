@@ -27,7 +27,7 @@ def answer(text: str) -> tuple[int, str]:
 
 def trainer_run(count: int, rate: float) -> str:
     figures = ({"loss": 2 * 0.9**n, "learning_rate": rate, "epoch": n / 4} for n in range(count))
-    return "".join(f"{one}\n" for one in figures) + RUN_END
+    return "".join(f"{line}\n" for line in figures) + RUN_END
 
 
 def numbered_run(count: int, rate: float) -> str:
@@ -38,7 +38,9 @@ def noisy_steps(later: float) -> str:
     """Return noisy losses around 0.9, one lucky level of 0.6, and then the level `later`."""
     chance = random.Random(1)
     levels = [0.9] * 96 + [0.6] * 8 + [later] * 56
-    losses = (one + (-1) ** n * 0.09 + chance.uniform(-0.01, 0.01) for n, one in enumerate(levels))
+    losses = (
+        level + (-1) ** n * 0.09 + chance.uniform(-0.01, 0.01) for n, level in enumerate(levels)
+    )
     return "".join(f"step {n} loss {loss:.5f}\n" for n, loss in enumerate(losses))
 
 

@@ -27,7 +27,7 @@ def answer(lines: list[str]) -> str:
 
 def faults(lines: list[str]) -> list[str]:
     found = map(json.loads, answer(lines).splitlines())
-    return [one["fault"] for one in found if one["response"] != "ignore"]
+    return [finding["fault"] for finding in found if finding["response"] != "ignore"]
 
 
 def steps(losses: list[float], form: str = "loss {}") -> list[str]:
@@ -107,7 +107,7 @@ def test_epoch_is_not_called_an_attempt() -> None:
 @pytest.mark.parametrize(
     "text",
     [
-        *(json.dumps({"card0": {"GPU use (%)": "3"}}, indent=one) for one in (None, 4)),
+        *(json.dumps({"card0": {"GPU use (%)": "3"}}, indent=indent) for indent in (None, 4)),
         "device,GPU use (%)\ncard0,3",
     ],
 )

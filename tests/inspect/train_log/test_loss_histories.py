@@ -83,7 +83,10 @@ def findings(path: Path) -> tuple[int, list[dict]]:
 def test_each_form_gets_the_same_answer(tmp_path: Path, form, kind, status, expected) -> None:
     (tmp_path / "history").write_bytes(form(curve(kind)))
     code, found = findings(tmp_path / "history")
-    assert (code, [(one["fault"], one["response"]) for one in found]) == (status, expected)
+    assert (code, [(finding["fault"], finding["response"]) for finding in found]) == (
+        status,
+        expected,
+    )
 
 
 def test_each_run_of_a_table_is_judged_and_named(tmp_path: Path) -> None:
@@ -98,7 +101,7 @@ def test_each_run_of_a_table_is_judged_and_named(tmp_path: Path) -> None:
 def test_events_of_torchs_writer_are_read_also_while_the_last_one_is_being_written() -> None:
     for content in (EVENTS, EVENTS[:-9]):
         (points,) = read_histories(content, "f").values()
-        assert [(one.step, one.loss) for one in points] == [(300, 2.5), (301, 2.25)]
+        assert [(point.step, point.loss) for point in points] == [(300, 2.5), (301, 2.25)]
 
 
 @pytest.mark.parametrize(
@@ -122,7 +125,10 @@ def table(path: Path, losses, norms=None) -> list[tuple[str, str, str]]:
     norms = norms or [""] * len(losses)
     rows = (f"{n},{loss:.4f},{norms[n - 1]}" for n, loss in enumerate(losses, 1))
     path.write_text("\n".join(["step,loss,grad_norm", *rows]))
-    return [(one["fault"], one["response"], one["explanation"]) for one in findings(path)[1]]
+    return [
+        (finding["fault"], finding["response"], finding["explanation"])
+        for finding in findings(path)[1]
+    ]
 
 
 def falling(count: int, noise: float = 0.015, smoothing: float = 0.0) -> list[float]:
@@ -141,7 +147,7 @@ def test_a_healthy_loss_that_is_smooth_has_no_finding(tmp_path: Path, noise, smo
 @pytest.mark.parametrize("before", [0, 300])
 def test_a_loss_without_noise_pages(tmp_path: Path, before: int) -> None:
     losses = falling(before) + [4.4 + step % 3 / 5000 for step in range(400)]
-    assert [one[:2] for one in table(tmp_path / "h.csv", losses)] == [("job.loss_stagnant", "page")]
+    assert [row[:2] for row in table(tmp_path / "h.csv", losses)] == [("job.loss_stagnant", "page")]
 
 
 def test_a_gradient_norm_that_falls_to_zero_pages(tmp_path: Path) -> None:

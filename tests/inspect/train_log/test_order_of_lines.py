@@ -29,7 +29,9 @@ def findings(folder: Path, *texts: str) -> list[dict]:
 
 
 def loud(folder: Path, *texts: str) -> list[str]:
-    return [one["fault"] for one in findings(folder, *texts) if one["response"] != "watch"]
+    return [
+        finding["fault"] for finding in findings(folder, *texts) if finding["response"] != "watch"
+    ]
 
 
 def journal(*messages: str) -> list[str]:
@@ -66,7 +68,7 @@ def test_peer_of_a_failed_program_blames_no_link(tmp_path: Path, texts: tuple[st
 @pytest.mark.parametrize("end", [" ", "\\n", "#012", "\r"])
 def test_kernel_log_without_newlines(tmp_path: Path, end: str) -> None:
     messages = (BOOT, LINK.format("up"), XID.format(79), "usb 1-1: new device")
-    text = end.join(f"[{second:5}.000000] {one}" for second, one in enumerate(messages))
+    text = end.join(f"[{second:5}.000000] {message}" for second, message in enumerate(messages))
     (found,) = findings(tmp_path, text)
     assert (found["fault"], found["response"]) == ("gpu.fallen_off_bus", "restart")
 
@@ -117,7 +119,9 @@ def test_script_that_faults_at_one_address_drains_no_gpu(
 def test_grave_xid_of_unknown_age_is_shown(tmp_path: Path, code: int, faults: list[str]) -> None:
     page = f'# TYPE DCGM_FI_DEV_XID_ERRORS gauge\nDCGM_FI_DEV_XID_ERRORS{{gpu="0"}} {code}\n'
     found = findings(tmp_path, page)
-    assert [(one["fault"], one["response"]) for one in found] == [(one, "watch") for one in faults]
+    assert [(finding["fault"], finding["response"]) for finding in found] == [
+        (fault, "watch") for fault in faults
+    ]
 
 
 def test_port_with_errors_names_the_card_below_it(tmp_path: Path) -> None:

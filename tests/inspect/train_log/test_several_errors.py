@@ -74,5 +74,5 @@ def test_work_after_a_fault_of_a_gpu_does_not_excuse_it() -> None:
 
 def test_sigterm_in_lightning_is_a_stop_that_hides_no_fault() -> None:
     stop = HEAD + "lightning.pytorch.utilities.exceptions.SIGTERMException\n"
-    assert [one["fault"] for one in findings(stop, "--all")] == ["job.planned_stop"]
+    assert [finding["fault"] for finding in findings(stop, "--all")] == ["job.planned_stop"]
     assert findings(f"{stop}RuntimeError: {ECC}")[0]["fault"].startswith("gpu.")

@@ -19,7 +19,7 @@ def answer(text: str) -> tuple[int, list[dict]]:
 
 
 def messages(text: str) -> list[str | None]:
-    return [one.get("data", {}).get("message") for one in answer(text)[1]]
+    return [finding.get("data", {}).get("message") for finding in answer(text)[1]]
 
 
 @pytest.mark.parametrize(
@@ -183,5 +183,5 @@ def test_nccls_reason_is_read_in_an_exception_that_is_one_line(reason: str, expe
     ids=["closed after it", "refused at the first read"],
 )
 def test_connection_that_never_opened_is_a_failed_start(warnings: tuple[str, ...]) -> None:
-    text = "".join(f"n1:7:9 [0] NCCL WARN {one}\n" for one in warnings)
+    text = "".join(f"n1:7:9 [0] NCCL WARN {warning}\n" for warning in warnings)
     assert messages(text) == ["processes_not_connected"]

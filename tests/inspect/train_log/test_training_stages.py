@@ -19,7 +19,10 @@ def found(lines: Iterable[str], path: str = "-") -> list[tuple[str, str]]:
     done = CliRunner().invoke(
         inspect, ["--json", path], input=text, standalone_mode=False, catch_exceptions=False
     )
-    return [(one["fault"], one["response"]) for one in map(json.loads, done.stdout.splitlines())]
+    return [
+        (finding["fault"], finding["response"])
+        for finding in map(json.loads, done.stdout.splitlines())
+    ]
 
 
 def noisy(losses: Iterable[float]) -> list[float]:

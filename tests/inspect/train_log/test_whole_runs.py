@@ -35,11 +35,11 @@ RUNS = {
 
 def judged(lines: list[str]) -> tuple[int, list[str]]:
     status, found, _ = ask("\n".join(lines) + "\n")
-    return status, [one["response"] for one in found if one["response"] != "ignore"]
+    return status, [finding["response"] for finding in found if finding["response"] != "ignore"]
 
 
-def mixed(one: list[str], other: list[str]) -> list[str]:
-    return [line for pair in zip(one, other, strict=True) for line in pair]
+def mixed(first: list[str], other: list[str]) -> list[str]:
+    return [line for pair in zip(first, other, strict=True) for line in pair]
 
 
 @pytest.mark.parametrize("run", RUNS.values(), ids=list(RUNS))
@@ -128,7 +128,7 @@ def test_other_loops_are_no_steps_of_the_training(form: str) -> None:
     ],
 )
 def test_series_of_results_is_understood_unless_it_has_a_nan(head: str, form: str) -> None:
-    lines = [head, *(form.format(*one) for one in LOSSES)]
+    lines = [head, *(form.format(*values) for values in LOSSES)]
     assert judged(lines) == (0, [])
     assert judged([*lines, form.format(100, "nan")])[0] != 0
 
@@ -189,14 +189,14 @@ def test_verbose_diagnostic_is_read(result: str, status: int) -> None:
 def test_many_survived_errors_do_not_hide_a_broken_gpu(place: int) -> None:
     lines = [f"step {n} loss {2 + n % 7 / 99}" if n % 3 else "KeyError: 1" for n in range(1500)]
     lines[place : place + 1] = ["RuntimeError: CUDA error: uncorrectable ECC error encountered"]
-    assert any(one.startswith("gpu.ecc") for one in faults(lines))
+    assert any(fault.startswith("gpu.ecc") for fault in faults(lines))
 
 
 def test_short_dip_is_not_the_level_to_which_a_loss_must_return() -> None:
     chance = random.Random(1)
     losses = [3 + 9 / (n + 9) ** 0.5 + chance.gauss(0, 0.02) for n in range(900)]
-    assert faults(steps([one - 2 * (600 <= n < 608) for n, one in enumerate(losses)])) == []
-    lasting = [one - 2 * (500 <= n < 700) for n, one in enumerate(losses)]
+    assert faults(steps([loss - 2 * (600 <= n < 608) for n, loss in enumerate(losses)])) == []
+    lasting = [loss - 2 * (500 <= n < 700) for n, loss in enumerate(losses)]
     assert faults(steps(lasting)) == ["job.loss_spike"]
 
 

@@ -36,7 +36,7 @@ def test_learned_form_gives_the_same_records(line: str) -> None:
 
 def test_scanner_finds_what_single_lines_give() -> None:
     others = ("[gn-3:3] prefetch of shard {} empty", "exitcode: {} (pid: 77) of binary: python")
-    lines = [re.sub("17|120", str(one), line) for one in range(50) for line in LINES]
-    lines += [line.format(one) for one in range(50) for line in others]
+    lines = [re.sub("17|120", str(number), line) for number in range(50) for line in LINES]
+    lines += [line.format(number) for number in range(50) for line in others]
     single = [(at, found) for at, line in enumerate(lines) if (found := parse_line(line))]
     assert repr(Scanner().feed("\n".join(lines).encode())) == repr(single)

@@ -37,7 +37,7 @@ _OFFLOAD = """'{"zero_force_ds_cpu_optimizer": false, "zero_optimization":
 _TITAN = "torchtitan --module support.jobs.torchtitan_on_cpu --config tiny"
 #: Name -> script and arguments.
 KINDS = {
-    **{one: f"plain {one}" for one in ("ddp", "fsdp1", "fsdp2", "hsdp", "tp", "fsdp2-tp", "pp")},
+    **{kind: f"plain {kind}" for kind in ("ddp", "fsdp1", "fsdp2", "hsdp", "tp", "fsdp2-tp", "pp")},
     "pp-fsdp2": "plain pp-fsdp2",
     "compiled": "plain compiled",
     "fused": "plain fsdp2 fused",
@@ -166,8 +166,8 @@ class Job:
 
     def until(self, condition, what):
         """Wait for a condition. Raises AssertionError if a rank fails, or time is up."""
-        until(lambda: condition() or any(one.exitcode for one in self.ranks))
-        failed = [rank for rank, one in enumerate(self.ranks) if one.exitcode]
+        until(lambda: condition() or any(process.exitcode for process in self.ranks))
+        failed = [rank for rank, process in enumerate(self.ranks) if process.exitcode]
         assert not failed, f"a rank failed: {self.log(failed[0]).read_text()[-1500:]}"
         assert condition(), f"waited in vain for {what}"
 
@@ -175,14 +175,14 @@ class Job:
         self.until(lambda: all(len(self.lines(rank)) > step for rank in range(WORLD)), "a step")
 
     def finish(self):
-        self.until(lambda: all(one.exitcode == 0 for one in self.ranks), "the end")
+        self.until(lambda: all(process.exitcode == 0 for process in self.ranks), "the end")
         return [self.lines(rank) for rank in range(WORLD)]
 
     def kill(self):
-        for one in self.ranks:
-            one.kill()
-        for one in self.ranks:
-            one.join()
+        for process in self.ranks:
+            process.kill()
+        for child in self.ranks:
+            child.join()
 
     def __enter__(self):
         return self
@@ -301,8 +301,8 @@ class Cluster:
             self.processes.Process(target=_load_export, args=(job.folder, rank, world))
             for rank in range(world)
         ]
-        for one in job.ranks:
-            one.start()
+        for process in job.ranks:
+            process.start()
         job.finish()
 
     def _restart_agents(self, job, chance):
@@ -371,7 +371,7 @@ class Cluster:
         sources = [re.findall(r"restored step \d+ from (\w+)", log) or ["nothing"] for log in logs]
         problem = _difference(found, expected, first) or job.alarm()
         return Outcome(
-            problem, job.folder, max(0, finished - first), tuple(one[0] for one in sources)
+            problem, job.folder, max(0, finished - first), tuple(source[0] for source in sources)
         )
 
     def _run_until_settled(self, job, step):
@@ -409,7 +409,7 @@ class Cluster:
         if not send_every:
             job.until(lambda: usable_sets(job.root, job.name).sets, "the periodic snapshot")
         same_rack = [
-            one for one in holders.partners.items() if set(one) in ({"n0", "n2"}, {"n1", "n3"})
+            pair for pair in holders.partners.items() if set(pair) in ({"n0", "n2"}, {"n1", "n3"})
         ]
         assert not same_rack, "partners in one rack"
 
@@ -420,10 +420,12 @@ class Cluster:
             self.order(job, "drop")
             job.until(lambda: not any(self.memory.glob(f"*/partner/{job.name}.*")), "the order")
         if fault == "sigterm":
-            for one in job.ranks:
-                one.terminate()
+            for process in job.ranks:
+                process.terminate()
                 time.sleep(self.pace)
-            assert until(lambda: all(one.exitcode for one in job.ranks)), "a rank does not end"
+            assert until(lambda: all(process.exitcode for process in job.ranks)), (
+                "a rank does not end"
+            )
         victims = {victim, victim ^ 1} if fault == "replica" else {victim}
         some_survive = fault in ("rank", "node", "replica", "apart")
         if some_survive:
@@ -441,7 +443,12 @@ class Cluster:
         if some_survive:
             others = tuple(rank for rank in range(WORLD) if rank not in victims)
             self.order(job, "publish", ranks=others, fence=15, deadline_s=30.0)
-            until(lambda: any(one.fence == 15 for one in usable_sets(job.root, job.name).sets), 30)
+            until(
+                lambda: any(
+                    snapshot.fence == 15 for snapshot in usable_sets(job.root, job.name).sets
+                ),
+                30,
+            )
             job.kill()
 
 

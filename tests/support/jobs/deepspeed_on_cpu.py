@@ -16,12 +16,12 @@ def prepare(print):
 
 def held_tensors(engine, _):
     """Yield (name in an export, offset, values), gathered by DeepSpeed itself."""
-    for name, one in engine.module.named_parameters():
-        if not one.requires_grad:
-            with deepspeed.zero.GatheredParameters(one):
-                yield f"model.{name}", (), one.clone()
+    for name, parameter in engine.module.named_parameters():
+        if not parameter.requires_grad:
+            with deepspeed.zero.GatheredParameters(parameter):
+                yield f"model.{name}", (), parameter.clone()
             continue
-        yield f"model.{name}", (), deepspeed.utils.safe_get_full_fp32_param(one)
+        yield f"model.{name}", (), deepspeed.utils.safe_get_full_fp32_param(parameter)
         for key in ("exp_avg", "exp_avg_sq"):
-            moment = deepspeed.utils.safe_get_full_optimizer_state(one, key)
+            moment = deepspeed.utils.safe_get_full_optimizer_state(parameter, key)
             yield f"optimizer.state.{name}.{key}", (), moment

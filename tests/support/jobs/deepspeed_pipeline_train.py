@@ -23,7 +23,7 @@ engine, *_ = deepspeed.initialize(
     model=model, optimizer=torch.optim.AdamW(model.parameters()), config=config
 )
 rows = torch.rand(2, 400, 8)[engine.grid.get_data_parallel_id()]
-loader = StatefulDataLoader([(one, one) for one in rows], batch_size=2)
+loader = StatefulDataLoader([(row, row) for row in rows], batch_size=2)
 attach(engine, data=loader, save_every_steps=5)
 batches = iter(loader)
 for step in range(engine.global_steps, int(sys.argv[-1])):

@@ -29,16 +29,18 @@ def load_and_compare(folder, rank, world):
     exported = folder / "exported"
     if rank == 0 and not exported.exists():
         sets = usable_sets(folder / "snapshots", folder.name).sets
-        export_dcp(next(one for one in sets if one.manifest["cause"] != "final"), exported)
+        export_dcp(
+            next(snapshot for snapshot in sets if snapshot.manifest["cause"] != "final"), exported
+        )
     dist.barrier()
-    held = [one for path in folder.glob("*.held") for one in torch.load(path)]
+    held = [held for path in folder.glob("*.held") for held in torch.load(path)]
     names = {name for name, _, _ in held}
     entries = dcp.FileSystemReader(exported).read_metadata().state_dict_metadata
     assert names and names >= {name for name in entries if name.startswith("model.")}
     rows = {"device_mesh": dist.init_device_mesh("cpu", (world,)), "placements": [dtensor.Shard(0)]}
     state = {name: dtensor.zeros(entries[name].size, **rows) for name in sorted(names)}
     dcp.load(state, checkpoint_id=exported)
-    whole = {name: one.full_tensor() for name, one in state.items()}
+    whole = {name: tensor.full_tensor() for name, tensor in state.items()}
     for name, offset, values in held:
         place = tuple(slice(at, at + size) for at, size in zip(offset, values.shape, strict=False))
         assert whole[name][place].to(values.dtype).equal(values), name

@@ -51,10 +51,10 @@ def prepare(print):
 def held_tensors(chunks, _):
     """Yield (name in an export, offset, values) of the weights that this rank computes with."""
     for entry in chunks[0].module.sharded_state_dict().values():
-        for one in entry.build() if hasattr(entry, "build") else [entry]:
-            if torch.is_tensor(one.data):
+        for piece in entry.build() if hasattr(entry, "build") else [entry]:
+            if torch.is_tensor(piece.data):
                 yield (
-                    f"model.{one.key}",
-                    one.global_offset,
-                    one.data[(None,) * one.prepend_axis_num],
+                    f"model.{piece.key}",
+                    piece.global_offset,
+                    piece.data[(None,) * piece.prepend_axis_num],
                 )

@@ -38,17 +38,19 @@ def main() -> int:
             for fault in faults:
                 found = []
                 for seed in range(options.seed, options.seed + options.times):
-                    found.append(one := cluster.trial(kind, fault, seed, loaded_by=worlds))
-                    if one.problem or (one.lost > 1 and fault not in ("corrupt", "site")):
+                    found.append(trial := cluster.trial(kind, fault, seed, loaded_by=worlds))
+                    if trial.problem or (trial.lost > 1 and fault not in ("corrupt", "site")):
                         failed = True
-                        print(f"  {one.folder}: {one.problem or f'{one.lost} lost'}", flush=True)
+                        print(
+                            f"  {trial.folder}: {trial.problem or f'{trial.lost} lost'}", flush=True
+                        )
                     trials += 1
                     if trials % TRIALS_PER_AGENT == 0:
                         for node in range(WORLD):
                             cluster.kill_agent(node, with_memory=True)
-                equal = f"{sum(not one.problem for one in found)}/{len(found)}"
-                lost = counted(one.lost for one in found)
-                sources = counted(source for one in found for source in one.sources)
+                equal = f"{sum(not trial.problem for trial in found)}/{len(found)}"
+                lost = counted(trial.lost for trial in found)
+                sources = counted(source for trial in found for source in trial.sources)
                 print(f"{kind:25}{fault:10}{equal:>7}  {lost:22}{sources}", flush=True)
     print(f"{os.cpu_count()} cores, load {os.getloadavg()[1]:.1f}")
     if not failed:

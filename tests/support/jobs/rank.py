@@ -73,7 +73,8 @@ def run_rank(command, setup, environment, options, pace, log):
         def record_held(_):
             held = list(framework.held_tensors(given["model"], given["optimizer"]))
             torch.save(
-                [(*one[:2], one[2].detach().clone()) for one in held], log.with_suffix(".held")
+                [(*entry[:2], entry[2].detach().clone()) for entry in held],
+                log.with_suffix(".held"),
             )
 
         run = attaching.attach(**given | options)
@@ -93,11 +94,11 @@ def run_rank(command, setup, environment, options, pace, log):
         sys.excepthook(*sys.exc_info())
         os._exit(1)
     digests = sorted(
-        _digest(one)
+        _digest(tensor)
         for optimizer in optimizers
         for trained, state in optimizer.state.items()
-        for one in (trained, *state.values())
-        if torch.is_tensor(one)
+        for tensor in (trained, *state.values())
+        if torch.is_tensor(tensor)
     )
     assert digests
     print("state end", hashlib.sha256("".join(digests).encode()).hexdigest(), file=records)

@@ -95,7 +95,7 @@ def prepare(print):
     text_datasets.DATASETS["squares"] = DatasetConfig(
         path="",
         loader=lambda _: datasets.Dataset.from_dict(lines),
-        sample_processor=lambda one: one["text"],
+        sample_processor=lambda sample: sample["text"],
     )
     divide = FSDPModule.set_gradient_divide_factor
 
