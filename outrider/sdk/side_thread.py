@@ -50,7 +50,7 @@ _FIRST_ANSWER_SECONDS: Final = 3.0
 #: The agent reserves the memory before it answers, at about 2 GB a second.
 _RESERVED_BYTES_PER_SECOND: Final = 0.5e9
 #: It does so for all ranks of its node at once. A restart allows for that, or it would lose steps.
-_RESTART_PATIENCE: Final = 10
+_RESTART_TIMEOUT_FACTOR: Final = 10
 #: Exit codes of a process that the side thread ends.
 EXIT_ORDERED: Final = 75  # EX_TEMPFAIL of sysexits.h: try again
 EXIT_FENCED: Final = 77  # EX_NOPERM
@@ -62,7 +62,7 @@ _CLOSE_SECONDS: Final = 1.0
 #: Interval at which the size of the state is compared with the copy area.
 _AREA_CHECK_SECONDS: Final = 60.0
 #: A script with its own handler that still trains this long after SIGTERM was not stopped by it.
-_TRAINS_ON_SECONDS: Final = 60.0
+_SIGTERM_IGNORED_SECONDS: Final = 60.0
 #: One command is often followed by another. For this long after it no check is put off.
 _ALERT_SECONDS: Final = 60.0
 #: The files of the agent's answer, in the order of their descriptors.
@@ -243,7 +243,7 @@ class AgentConnection:
         connection.connect(self._path)
         check_listener(connection)
         hello = self._hello()
-        timeout_factor = _RESTART_PATIENCE if hello.get("attempt", 1) > 1 else 1
+        timeout_factor = _RESTART_TIMEOUT_FACTOR if hello.get("attempt", 1) > 1 else 1
         self._reserve_seconds = timeout_factor * hello["copy_bytes"] / _RESERVED_BYTES_PER_SECOND
         self._answer_by = now + _ANSWER_SECONDS + 2 * self._reserve_seconds
         known = {name: value for name, value in hello.items() if value is not None}
@@ -371,7 +371,7 @@ class SideThread(threading.Thread):
                 reconnect_seconds=self._limits.reconnect_seconds,
                 on_files=self._use_files,
             )
-        self._page = progress_page.SideWriter(self._progress.memory)
+        self._progress_page = progress_page.SideWriter(self._progress.memory)
         self._files: AgentFiles | None = None
         self._has_agent_area = False
         self._partners = ("", "")
@@ -384,7 +384,7 @@ class SideThread(threading.Thread):
         self._ack_state: cells.Ack = "none"
         self._peer_timeout = PeerTimeout(os.environ)
         self._situation: cells.Situation = "running"
-        self._farewell: cells.Farewell = "none"
+        self._exit_reason: cells.Farewell = "none"
         self._exit_code = 0
         self._text = ""
         self._last_check = time.monotonic()
@@ -441,7 +441,7 @@ class SideThread(threading.Thread):
 
     def stop(self, farewell: cells.Farewell, seconds: float) -> None:
         """End the thread after its last events and writes; wait for it while they progress."""
-        self._farewell = farewell
+        self._exit_reason = farewell
         self._stop_at = time.monotonic()
         self.wake.set()
         if self.ident is not None:
@@ -511,7 +511,7 @@ class SideThread(threading.Thread):
             self._follow_sigterm(self._sigterm_t, now)
         elif self._hold_until is not None:
             self._release_failed(self._hold_until, now)
-        self._write_page(now)
+        self._write_progress_page(now)
 
     # The agent.
 
@@ -569,7 +569,7 @@ class SideThread(threading.Thread):
         is_new = known is None or known.inodes[1] != files.inodes[1]
         area = CopyArea.open(files.copy) if is_new else None
         self._progress.move_to(memory)
-        self._page = progress_page.SideWriter(memory)
+        self._progress_page = progress_page.SideWriter(memory)
         if area is not None and not self._has_no_room():
             self._copier.use_area(area)
         elif area is not None and known is not None and self._has_agent_area:
@@ -604,7 +604,7 @@ class SideThread(threading.Thread):
             self._connection.reconnect()
 
     def _execute_command(self, now: float) -> None:
-        command = self._page.command(self._ack)
+        command = self._progress_page.command(self._ack)
         if command is None:
             return
         self._alert_until = now + _ALERT_SECONDS
@@ -709,7 +709,7 @@ class SideThread(threading.Thread):
         if not self._sigterm.ends_process:
             if is_over and progress.failure is not None:
                 progress.released.set()
-            elif is_over and progress.last_progress_ns / 1e9 > sigterm_t + _TRAINS_ON_SECONDS:
+            elif is_over and progress.last_progress_ns / 1e9 > sigterm_t + _SIGTERM_IGNORED_SECONDS:
                 self._sigterm_t = None
                 self._last_snapshot = LastSnapshot(self._context, self._snapshotter)
                 self._situation = "running"
@@ -727,7 +727,7 @@ class SideThread(threading.Thread):
     def _exit(self, code: int, farewell: cells.Farewell, text: str) -> None:
         """End the process from this thread: the training thread may be stuck for good."""
         self._exit_code = code
-        self._farewell = farewell
+        self._exit_reason = farewell
         self._text = text
         self._situation = "leaving"
         self._send_last_events()
@@ -738,7 +738,7 @@ class SideThread(threading.Thread):
         self._end_process(code)
 
     def _send_last_events(self) -> None:
-        self._write_page(time.monotonic())
+        self._write_progress_page(time.monotonic())
         if (area := self._copier.area) is not None:  # the page ends with this process and the agent
             area.memory[LAST_CELLS] = self._progress.memory[progress_page.RANK_CELLS]
         deadline = time.monotonic() + _LAST_EVENTS_SECONDS
@@ -747,7 +747,7 @@ class SideThread(threading.Thread):
                 return
             time.sleep(0.005)
 
-    def _write_page(self, now: float) -> None:
+    def _write_progress_page(self, now: float) -> None:
         if self._ack_state == "working":
             done = self._snapshotter.result(self._ack)
             if done is not None:
@@ -756,7 +756,7 @@ class SideThread(threading.Thread):
         copies = area.whole() if area else []
         steps = {label.half: label.step for label in copies}
         at_risk = self._steps_at_risk(area, copies)
-        self._page.write(
+        self._progress_page.write(
             cells.SideCell(
                 beat_ns=int(now * 1e9),
                 ack=self._ack,
@@ -766,7 +766,7 @@ class SideThread(threading.Thread):
                 world=self._identity.world,
                 labels=(steps.get(0, -1), steps.get(1, -1)),
                 situation=self._situation,
-                farewell=self._farewell,
+                farewell=self._exit_reason,
                 exit_code=self._exit_code,
                 median_ns=self._stall.median_ns,
                 text=self._text,

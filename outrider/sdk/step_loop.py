@@ -60,7 +60,7 @@ class StepLoop:
         self.has_trained = False
         self.samples: object = None
         #: The optimizer was captured in a graph, whose replays call no hook.
-        self._replays = False
+        self._is_graph_captured = False
         #: A snapshot is made of the last step, so its small state goes to the shared folder.
         self._publishes = False
         self._has_stepped = False
@@ -79,7 +79,7 @@ class StepLoop:
             lambda: (tensor for optimizer in optimizers for tensor in optimizer.trained()),
             parts.device,
         )
-        self._work = OwnWork(parts.device)
+        self._compute_timer = OwnWork(parts.device)
         # One of the two has the loss, also in a pipeline.
         is_outer = parts.identity.slot in (0, parts.identity.world - 1)
         self._reference = ReferenceRun(parts.identity.reference if is_outer else "")
@@ -107,7 +107,7 @@ class StepLoop:
             remove()
         self._loop.close()
         self.changes.close()
-        self._work.stop()
+        self._compute_timer.stop()
 
     def begin(self) -> None:
         """Record that a step begins."""
@@ -115,8 +115,8 @@ class StepLoop:
             if not self.steps_begun and self._resumer is not None:
                 self._resumer.retire_later(self._progress.finished)
             if self.steps_begun.bit_count() == 1:  # after 1, 2, 4, 8, .. steps
-                self._look_for_changes()
-                self._look_for_unsaved_state()
+                self._check_for_changes()
+                self._check_for_unsaved_state()
             self._loop.step_begins()
             if self._publishes:
                 self.publish_state()
@@ -128,7 +128,7 @@ class StepLoop:
             if self._random.reseeds:
                 self._random.seed_step(self._progress.finished + 1)
             self._progress.begin_step(now)
-            if self._replays:
+            if self._is_graph_captured:
                 self._before_optimizer()
         except Exception as error:  # monitoring must not stop the training
             warn_once("begin", f"error in monitoring of steps, training continues: {error!r}")
@@ -142,7 +142,7 @@ class StepLoop:
             if not progress.page.motion & 1:  # no optimizer ran
                 if self._redundancy.step_copier is not None:
                     self._redundancy.step_copier.before_optimizer()
-                self._mark_moving()
+                self._mark_state_changing()
             self._observe(step)
             metrics, nans = progress.pop_figures(self._learning_rate)
             ended = None
@@ -150,7 +150,7 @@ class StepLoop:
                 loss = _reported(metrics, nans, _LOSS)
                 ended = self._record_boundary(step, loss)
                 if self._parts.side.wants_figures and self._resumer is not None:
-                    self._note_figures(step, loss, _reported(metrics, nans, _NORM))
+                    self._record_metrics(step, loss, _reported(metrics, nans, _NORM))
             if self._runs_behind:
                 progress.end_step(metrics, nans, ended or self._device.mark())
                 progress.update()
@@ -215,7 +215,7 @@ class StepLoop:
             arguments = (boundary.step, self._redundancy.proof, dict(boundary.parts))
             self._parts.recorder.add(lambda: states.publish(*arguments))
 
-    def _look_for_changes(self) -> None:
+    def _check_for_changes(self) -> None:
         """Find out whether the script has changed the state since the last step's end."""
         progress = self._progress
         stamp = progress.boundary.stamp
@@ -226,7 +226,7 @@ class StepLoop:
         if why or (not self._runs_behind and stamp.why_other_values(groups)):
             self._copier.changes_between_steps = True
 
-    def _look_for_unsaved_state(self) -> None:
+    def _check_for_unsaved_state(self) -> None:
         is_saved = self._resumer is not None and not self._copier.not_saved
         if is_saved and self._identity.slot == 0 and not self._device.is_capturing():
             self._parts.unsaved.check(self.steps_begun)
@@ -234,7 +234,7 @@ class StepLoop:
     def _learning_rate(self) -> float:
         return self._state.learning_rate() * self._options.lr_scale
 
-    def _note_figures(self, step: int, loss: float | None, norm: float | None) -> None:
+    def _record_metrics(self, step: int, loss: float | None, norm: float | None) -> None:
         samples = self.samples
         self.samples = None
         boundary = self._progress.boundary
@@ -247,7 +247,7 @@ class StepLoop:
     def _observe(self, step: int) -> None:
         """Add to a step's figures what the SDK finds out itself."""
         progress = self._progress
-        work = self._work
+        work = self._compute_timer
         if not self._has_stepped:
             self._has_stepped = True
             work.start(self._state.models.values(), self.changes.trained)
@@ -343,7 +343,7 @@ class StepLoop:
 
     def _before_optimizer(self) -> None:
         if self._device.is_capturing():
-            self._replays = True
+            self._is_graph_captured = True
             return
         self._optimizer_ran = True
         self._note_update()
@@ -366,9 +366,9 @@ class StepLoop:
             self._parts.device_steps.state_changes(self._progress.boundary)
         except Exception as error:  # monitoring must not stop the training
             warn_once("device", f"error in monitoring of the device, training continues: {error!r}")
-        self._mark_moving()
+        self._mark_state_changing()
 
-    def _mark_moving(self) -> None:
+    def _mark_state_changing(self) -> None:
         self._progress.page.moving()
         if self._redundancy.had_step_copier:
             # After the mark: a copy that was launched until then may count as whole, also one that

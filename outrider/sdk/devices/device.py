@@ -46,13 +46,13 @@ class Mark:
 
     def has_passed(self) -> bool:
         """Return whether all devices are known to have finished what was queued before it."""
-        if not self._has_passed and self._ask(all, unknown=False):
+        if not self._has_passed and self._query(all, unknown=False):
             self._has_passed = True
         return self._has_passed
 
     def is_reached(self) -> bool:
         """Return whether any device may have begun what was queued after it."""
-        return self._has_passed or self._ask(any, unknown=True)
+        return self._has_passed or self._query(any, unknown=True)
 
     def wait(self, seconds: float, unless: Callable[[], bool] = bool) -> bool:
         """Return whether it passes within `seconds`; give up as soon as `unless()` is true."""
@@ -72,7 +72,7 @@ class Mark:
                 return max(stream.seconds(begin, end) for (_, begin), (stream, end) in pairs)
         return math.nan
 
-    def _ask(self, combine: Callable[[Iterable[bool]], bool], *, unknown: bool) -> bool:
+    def _query(self, combine: Callable[[Iterable[bool]], bool], *, unknown: bool) -> bool:
         with graph_captures.held_off() as is_free, _device_errors():
             if not is_free:
                 return unknown
@@ -242,7 +242,7 @@ class StreamDevice:
         self._streams = {device: _CopyStream(module, device) for device in devices}
         self._pinnings: list[Pinning] = []
         self._pinned_bytes: weakref.WeakKeyDictionary[CopyArea, int] = weakref.WeakKeyDictionary()
-        self._last_mark = Mark(())
+        self._last_event = Mark(())
         self.first = next(iter(self._streams))
 
     def as_current(self) -> contextlib.AbstractContextManager[object]:
@@ -260,10 +260,10 @@ class StreamDevice:
 
     def mark(self, *, timed: bool = True) -> Mark:
         if self.is_capturing():  # the event would belong to the graph
-            return self._last_mark
+            return self._last_event
         event = Mark((stream, stream.record(timed=timed)) for stream in self._streams.values())
         if timed:
-            self._last_mark = event
+            self._last_event = event
         return event
 
     def is_capturing(self) -> bool:

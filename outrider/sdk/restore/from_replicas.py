@@ -27,7 +27,7 @@ def state_classes(identity: RankIdentity, held: Records) -> list[int] | None:
     own = _NONE
     if step in held:
         own = int.from_bytes(hashlib.blake2s(held[step].encode(), digest_size=7).digest())
-    classes = _of_each_slot(identity, own)
+    classes = _all_gather(identity, own)
     return None if _NONE in classes else classes
 
 
@@ -58,7 +58,7 @@ def share_newest(
     _, step = extremes(max(copies, default=_NONE), identity.world)
     while step != _NONE:
         own = copies.get(step)
-        lengths = _of_each_slot(identity, 0 if own is None else own.nbytes)
+        lengths = _all_gather(identity, 0 if own is None else own.nbytes)
         senders = choose_senders(classes, [length > 0 for length in lengths])
         if senders is not None:
             return step, _transfer(identity, senders, own, lengths)
@@ -73,7 +73,7 @@ def _transfer(
     import torch
     import torch.distributed as dist
 
-    ranks = _of_each_slot(identity, dist.get_rank())
+    ranks = _all_gather(identity, dist.get_rank())
     device = collective_device()
     if own is not None:
         for slot in (slot for slot, sender in senders.items() if sender == identity.slot):
@@ -91,7 +91,7 @@ def _transfer(
     return memoryview(received)
 
 
-def _of_each_slot(identity: RankIdentity, own: int) -> list[int]:
+def _all_gather(identity: RankIdentity, own: int) -> list[int]:
     values = [_NONE] * identity.world
     values[identity.slot] = own
     return highest(values, identity.world)

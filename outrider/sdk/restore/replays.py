@@ -66,11 +66,11 @@ class Replays:
         stored = record.skipped[-_SKIPS_MAX:]
         fence, done, count = highest([own.fence if own else 0, record.fence, len(stored)], world)
         if count:
-            steps = _from_some([step for steps in stored for step in steps], 2 * count, world)
+            steps = _share_values([step for steps in stored for step in steps], 2 * count, world)
             self.skipped = list(zip(steps[::2], steps[1::2], strict=True))
         if fence > done:
             numbers = list(own) if own and own.fence == fence else []
-            *steps, skips = _from_some(numbers, len(ReplayOrder._fields), world)
+            *steps, skips = _share_values(numbers, len(ReplayOrder._fields), world)
             self.order = ReplayOrder._make([*steps, bool(skips)])
 
     def _read(self) -> ReplayRecord:
@@ -110,6 +110,6 @@ class Replays:
             warn_once("going back", f"a later start may resume from the wrong step: {error}")
 
 
-def _from_some(values: Sequence[int], count: int, world: int) -> list[int]:
+def _share_values(values: Sequence[int], count: int, world: int) -> list[int]:
     """Return the `count` values that some ranks have, and the others do not."""
     return highest(values or [-(1 << 62)] * count, world)

@@ -116,7 +116,7 @@ class StateFinder(contextlib.ExitStack):
         #: Whose shards this rank checks: all, if it cannot ask the others.
         self._slots = [identity.slot] if together else list(range(identity.world))
         self._damaged: list[str] = []
-        self._sound: dict[Path, SavedState] = {}
+        self._verified: dict[Path, SavedState] = {}
         self._copies: list[SavedState] = []
         self._sets: Sequence[SnapshotSet] = ()
         self._archived_steps: list[int] = []
@@ -129,7 +129,7 @@ class StateFinder(contextlib.ExitStack):
         holders = (self._last.keepers, self._last.second_keepers)
         addresses = [keeper_of.get(identity.slot, "") for keeper_of in holders]
         #: Nodes that may have copies of this slot. A rank that has moved may have lost its own.
-        self._places = list(
+        self._copy_addresses = list(
             filter(None, [home, *addresses] if self._copies else [*addresses, home])
         )
 
@@ -152,14 +152,14 @@ class StateFinder(contextlib.ExitStack):
             with contextlib.suppress(OSError):
                 remove_holders(self._folder, LAST_HOLDERS)
         found = self._agree(
-            lambda last: self._first_sound(
+            lambda last: self._first_valid(
                 (snapshot for snapshot in sets if snapshot.step <= last), "disk"
             ),
             limit,
         )
         if found is None and self._identity.archive:
             found = self._agree(
-                lambda last: self._first_sound(self._archived(last), "archive"), limit
+                lambda last: self._first_valid(self._archived(last), "archive"), limit
             )
         if found is None and not on_all_ranks(not self._damaged, self._identity.world):
             reasons = "; ".join(self._damaged) or "other ranks found damage in theirs"
@@ -177,7 +177,7 @@ class StateFinder(contextlib.ExitStack):
         if not on_all_ranks(all(snapshot.fence < fence for snapshot in later), world):
             return False
         valid = self._agree(
-            lambda last: self._first_sound(
+            lambda last: self._first_valid(
                 (snapshot for snapshot in sets if snapshot.step <= last), "disk"
             ),
             steps.stop - 1,
@@ -220,7 +220,7 @@ class StateFinder(contextlib.ExitStack):
     def _copies_of(self, steps: range) -> Iterator[SavedState]:
         """Yield this slot's copies of these steps: those at hand, then those that nodes keep."""
         yield from [copy for copy in self._copies if copy.step in steps]
-        for address in list(self._places):
+        for address in list(self._copy_addresses):
             yield from self._fetch(address, steps)
 
     def _fetch(self, address: str, steps: range) -> Iterator[SavedState]:
@@ -232,7 +232,7 @@ class StateFinder(contextlib.ExitStack):
                 )
             except (OSError, ValueError) as error:
                 warn_once(f"partner {address}", f"no copy from the node at {address}: {error}")
-                self._places.remove(address)
+                self._copy_addresses.remove(address)
                 return
             if data is None:
                 return
@@ -292,17 +292,17 @@ class StateFinder(contextlib.ExitStack):
         replica = read_last_attempt(self._folder, read_facts(shard)["slot"])
         return SavedState(step, "replica", shard, infos=(recorded.info, replica.info))
 
-    def _first_sound(self, candidates: Iterable[SnapshotSet], source: Source) -> SavedState | None:
+    def _first_valid(self, candidates: Iterable[SnapshotSet], source: Source) -> SavedState | None:
         assert self._facts is not None
         slot = self._identity.slot
         rng_kinds = {"python", "torch", "numpy", *self._facts["rng_kinds"]}
         for snapshot in candidates:
-            if snapshot.folder in self._sound:
-                return self._sound[snapshot.folder]
+            if snapshot.folder in self._verified:
+                return self._verified[snapshot.folder]
             is_other_world = snapshot.manifest["world_size"] != self._identity.world
             if is_other_world and self._reshards and source == "disk":
-                if found := self._of_other_world(snapshot):
-                    return self._sound.setdefault(snapshot.folder, found)
+                if found := self._verify_for_resharding(snapshot):
+                    return self._verified.setdefault(snapshot.folder, found)
                 continue
             known = [slot for slot in self._slots if slot < snapshot.manifest["world_size"]]
             copy = self._same_in_memory(snapshot) if slot in known else None
@@ -311,14 +311,14 @@ class StateFinder(contextlib.ExitStack):
                 check_fit(snapshot, self._facts, slot=slot, rng_kinds=rng_kinds)
                 path = snapshot.folder / snapshot.shard(slot)["file"]
                 found = copy or SavedState(snapshot.step, source, path)
-                return self._sound.setdefault(snapshot.folder, found._replace(snapshot=snapshot))
+                return self._verified.setdefault(snapshot.folder, found._replace(snapshot=snapshot))
             self._skip(snapshot.step, why)
             mark_unsound(snapshot.folder, why)
         return None
 
-    def _of_other_world(self, snapshot: SnapshotSet) -> SavedState | None:
+    def _verify_for_resharding(self, snapshot: SnapshotSet) -> SavedState | None:
         """Check this rank's share of the old shards, and return the first; None: one is damaged."""
-        if why := _why_share_unsound(snapshot, self._identity):
+        if why := _why_share_invalid(snapshot, self._identity):
             self._skip(snapshot.step, why)
             mark_unsound(snapshot.folder, why)
             return None
@@ -393,7 +393,7 @@ def _share_of(snapshot: SnapshotSet, identity: RankIdentity) -> range:
     return old_slots(identity.slot, identity.world, snapshot.manifest["world_size"])
 
 
-def _why_share_unsound(snapshot: SnapshotSet, identity: RankIdentity) -> str | None:
+def _why_share_invalid(snapshot: SnapshotSet, identity: RankIdentity) -> str | None:
     """Return what is wrong with this rank's share of another world's shards; None: nothing."""
     checked = set()
     for slot in _share_of(snapshot, identity):
@@ -466,7 +466,7 @@ def newest_sound_step(identity: RankIdentity, previous: SharedFile = "") -> int 
 
     def is_sound(snapshot: SnapshotSet) -> bool:
         if snapshot.manifest["world_size"] != identity.world and together:
-            return not _why_share_unsound(snapshot, identity)
+            return not _why_share_invalid(snapshot, identity)
         slots = range(snapshot.manifest["world_size"])
         return not why_unsound(
             snapshot, [at for at in slots if at == identity.slot or not together]

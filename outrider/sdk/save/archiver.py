@@ -20,7 +20,7 @@ from outrider.snapshots.restore import read_set
 _POLL_SECONDS: Final = 0.5
 _WAITING_MAX: Final = 8
 #: Slot 0 gives a snapshot up when no further shard has arrived for this long.
-_PATIENCE_SECONDS: Final = 600.0
+_SHARD_TIMEOUT_SECONDS: Final = 600.0
 
 
 class Archiver(threading.Thread):
@@ -104,7 +104,7 @@ class Archiver(threading.Thread):
         while missing := self._archive.missing(snapshot):
             if missing != before:
                 before = missing
-                deadline = time.monotonic() + _PATIENCE_SECONDS
+                deadline = time.monotonic() + _SHARD_TIMEOUT_SECONDS
                 info(f"archiving step {step}: {missing} shards to go")
             elif time.monotonic() > deadline:
                 raise ArchiveError(f"{self._archive}: {missing} shards have not arrived")

@@ -244,7 +244,7 @@ class Copier:
             charge(time.monotonic() - began)
             raise SnapshotError("another copy is being made")
         try:
-            self._accept_doubted()
+            self._accept_unverified()
             while True:
                 # A rank may hang in a collective of its optimizer, with a copy from before.
                 if (label := self.newest(self._progress.boundary.step)) is not None:
@@ -283,7 +283,7 @@ class Copier:
             SnapshotError: the state cannot be saved.
         """
         with self._lock:
-            self._accept_doubted()
+            self._accept_unverified()
             for _ in range(_ATTEMPTS):
                 motion = self._progress.page.motion
                 label = self.newest(step)
@@ -538,7 +538,7 @@ class Copier:
         area.mark(whole)
         return whole
 
-    def _accept_doubted(self) -> None:
+    def _accept_unverified(self) -> None:
         """Label the copy of a doubted step as whole if it is trusted now. Under the lock."""
         label = self._doubted
         if label is not None and self.steps.trusts(label.step):
@@ -564,7 +564,7 @@ class Copier:
                 self.steps.check_groups()
                 if self._doubted is not None and self._lock.acquire(blocking=False):
                     try:
-                        self._accept_doubted()
+                        self._accept_unverified()
                     finally:
                         self._lock.release()
 

@@ -51,10 +51,10 @@ class _Step:
     left: LeftBehind | None = None
 
 
-class _Doubt(NamedTuple):
-    """Steps after `sound` are doubted. The stall lies no later than in step `in_flight`."""
+class _UnverifiedSteps(NamedTuple):
+    """Steps after `verified` are unverified. The stall is no later than in step `in_flight`."""
 
-    sound: int
+    verified: int
     in_flight: int
 
 
@@ -71,8 +71,8 @@ class DeviceSteps:
         self._state = state
         self._reader = HostValuesReader(state)
         self._steps: collections.deque[_Step] = collections.deque(maxlen=_STEPS_KEPT)
-        self._doubt: _Doubt | None = None
-        self._doubt_lock = threading.Lock()
+        self._unverified: _UnverifiedSteps | None = None
+        self._unverified_lock = threading.Lock()
         #: A step that the device had ended before the host began its current one.
         self._ended_before = -1
         #: The newest step that was seen to have ended while no process group had an error.
@@ -90,7 +90,7 @@ class DeviceSteps:
         Call it between two steps. A host that stayed ahead would prolong the doubt by as many
         steps, and ranks that saw no stall would replace the last copy that all have.
         """
-        if (unverified := self._doubt) is None or self._ended_before >= unverified.in_flight:
+        if (unverified := self._unverified) is None or self._ended_before >= unverified.in_flight:
             return
         pause = _CATCH_UP_STEPS * min(durations_ns(), default=0) / 1e9 / _CATCH_UP_POLLS
         for _ in range(_CATCH_UP_POLLS):
@@ -154,11 +154,11 @@ class DeviceSteps:
         if not self._steps:
             return None
         self.check_groups()
-        unverified = self._doubt
+        unverified = self._unverified
         return (
             self._before_errors
             if unverified is None
-            else min(self._before_errors, unverified.sound)
+            else min(self._before_errors, unverified.verified)
         )
 
     def check_groups(self) -> None:
@@ -166,12 +166,12 @@ class DeviceSteps:
         newest = self._newest_ended()
         if newest > self._before_errors and not _has_group_error(self.device.first):
             self._before_errors = max(self._before_errors, newest)
-        if self._doubt is not None and (later := self._find(self._before_errors)) is not None:
-            with self._doubt_lock:
-                if (unverified := self._doubt) is not None:
-                    verified = max(unverified.sound, later.vouches_for)
-                    self._doubt = (
-                        unverified._replace(sound=verified)
+        if self._unverified is not None and (later := self._find(self._before_errors)) is not None:
+            with self._unverified_lock:
+                if (unverified := self._unverified) is not None:
+                    verified = max(unverified.verified, later.vouches_for)
+                    self._unverified = (
+                        unverified._replace(verified=verified)
                         if verified < unverified.in_flight
                         else None
                     )
@@ -187,9 +187,11 @@ class DeviceSteps:
         verified = self._newest_ended()
         last = steps[-1].number if in_flight is None else in_flight
         if last > verified:
-            with self._doubt_lock:
-                unverified = self._doubt
-                self._doubt = _Doubt(verified if unverified is None else unverified.sound, last)
+            with self._unverified_lock:
+                unverified = self._unverified
+                self._unverified = _UnverifiedSteps(
+                    verified if unverified is None else unverified.verified, last
+                )
 
     def trusts(self, number: int) -> bool:
         """Return whether a step that the device has finished is known to be computed rightly."""

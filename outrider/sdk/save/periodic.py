@@ -264,14 +264,14 @@ class PeriodicSnapshots:
     def _leave_out(self, step: int, why: str) -> None:
         """Go without a snapshot for a reason that is no failure."""
         info(f"the periodic snapshot of step {step} is left out: {why}", always=True)
-        self._tell_writers(step, f"{LEFT_OUT}rank {self._context.identity.rank}: {why}")
+        self._notify_writers(step, f"{LEFT_OUT}rank {self._context.identity.rank}: {why}")
 
     def _skip(self, step: int, why: str) -> None:
         self._context.notify("failed", step, why, cause="periodic")
         warn_once("periodic", f"a periodic snapshot was skipped: {why}")
-        self._tell_writers(step, f"rank {self._context.identity.rank} skipped it: {why}")
+        self._notify_writers(step, f"rank {self._context.identity.rank} skipped it: {why}")
 
-    def _tell_writers(self, step: int, why: str) -> None:
+    def _notify_writers(self, step: int, why: str) -> None:
         writers = self._context.holders.writers()
         if len(writers) > 1 and self._skip_note.acquire(blocking=False):
             spec = self._request(Label(half=0, step=step), writers, None).spec

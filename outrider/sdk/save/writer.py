@@ -142,7 +142,7 @@ def write(
             if state.manifest is not None:
                 _prune(request)
                 return state.manifest
-            if state.error is not None and not _may_pass(state.error, request):
+            if state.error is not None and not _may_be_transient(state.error, request):
                 raise state.error
             if request.cause == "periodic" and (why := why_skipped(spec)):
                 kind = LeftOutError if why.startswith(LEFT_OUT) else SnapshotError
@@ -167,7 +167,7 @@ def write_copy(area: CopyArea, progress: WriteProgress) -> None:
     _Shards(area, None, progress).write(progress.request.label)
 
 
-def _may_pass(error: SnapshotError, request: WriteRequest) -> bool:
+def _may_be_transient(error: SnapshotError, request: WriteRequest) -> bool:
     """Return whether a snapshot may still be completed: a lost rank's node may be writing."""
     is_emergency = request.cause != "periodic"
     return isinstance(error, UnknownReplicaError) or (

@@ -13,7 +13,7 @@ from outrider.sdk.state.training_state import TrainingState
 from outrider.snapshots.shard import StateDict
 
 
-class _Places(NamedTuple):
+class _Locations(NamedTuple):
     """Where the values are.
 
     Attributes:
@@ -30,7 +30,7 @@ class _Places(NamedTuple):
 class HostValues(NamedTuple):
     """The values at one moment. `groups`: the settings of each optimizer's parameter groups."""
 
-    places: _Places
+    places: _Locations
     tensors: Sequence[Any]
     plain: Sequence[Any]
     groups: Mapping[str, Sequence[StateDict]]
@@ -67,7 +67,7 @@ class HostValuesReader:
     def __init__(self, state: TrainingState) -> None:
         self._state = state
         self._layout: object = None
-        self._places: _Places | None = None
+        self._locations: _Locations | None = None
 
     def read(self, stamp: StateStamp) -> HostValues | None:
         """Return the present values; None: the host holds more of the state than single numbers."""
@@ -76,8 +76,8 @@ class HostValuesReader:
         optimizers = self._state.optimizers
         if stamp.layout != self._layout:
             self._layout = stamp.layout
-            self._places = self._search()
-        if (locations := self._places) is None:
+            self._locations = self._search()
+        if (locations := self._locations) is None:
             return None
         return HostValues(
             locations,
@@ -89,7 +89,7 @@ class HostValuesReader:
             },
         )
 
-    def _search(self) -> _Places | None:
+    def _search(self) -> _Locations | None:
         import torch
 
         optimizers = self._state.optimizers.values()
@@ -113,4 +113,4 @@ class HostValuesReader:
                     return None
                 elif value.is_cpu:
                     tensors.setdefault(value.dtype, []).append(value)
-        return _Places(list(tensors.values()), plain, {id(state): state for state in states})
+        return _Locations(list(tensors.values()), plain, {id(state): state for state in states})

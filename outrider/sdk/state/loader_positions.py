@@ -14,7 +14,7 @@ from outrider.snapshots.errors import RestoreError
 from outrider.snapshots.shard import StateDict
 
 #: What the positions with and without workers have in common.
-_OF_SAMPLER: Final = (
+_SAMPLER_KEYS: Final = (
     "_index_sampler_state",
     "_sampler_iter_state",
     "_sampler_iter_yielded",
@@ -144,7 +144,7 @@ def _without_workers(position: StateDict) -> StateDict:
         return position
     snapshot = position["_snapshot"]
     return {
-        **{key: snapshot["_main_snapshot"][key] for key in _OF_SAMPLER},
+        **{key: snapshot["_main_snapshot"][key] for key in _SAMPLER_KEYS},
         "_num_yielded": snapshot["_snapshot_step"],
         "fetcher_state": None,
         "dataset_state": None,
@@ -156,7 +156,7 @@ def _with_workers(plain: StateDict, workers: int, original: Mapping[str, Any]) -
     if not workers:
         return plain
     before = original.get("_snapshot", {}).get("_main_snapshot", {})
-    main = {key: plain[key] for key in _OF_SAMPLER}
+    main = {key: plain[key] for key in _SAMPLER_KEYS}
     main |= {"_num_workers": workers, "_base_seed": before.get("_base_seed", plain["_num_yielded"])}
     snapshot = {
         "_snapshot_step": plain["_num_yielded"],

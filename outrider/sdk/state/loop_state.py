@@ -125,7 +125,7 @@ class LoopState:
         self._state = state
         self._generators = generators
         self._states = states
-        self._speaks = speaks
+        self._should_log = speaks
         self.framework = False
         self.repeats_gap = False
         self.counted_epoch: int | None = None
@@ -251,7 +251,7 @@ class LoopState:
         if self._resume is not None or (self._parts and "next" not in self._parts):
             self._guarded(self._reach, "step")
         if self._restored is not None:
-            self._guarded(self._say_open_conditions, self._restored)
+            self._guarded(self._report_open_conditions, self._restored)
             self._restored = None
         self._is_back = True
         self._parts = None
@@ -346,7 +346,7 @@ class LoopState:
                 "is saved, and no batch that was fetched ahead"
             )
 
-    def _say_open_conditions(self, facts: ShardFacts) -> None:
+    def _report_open_conditions(self, facts: ShardFacts) -> None:
         for condition in open_conditions(self._state, facts):
             self.doubt(condition)
         if buffer := shuffle_buffer(self._state.data):
@@ -355,7 +355,7 @@ class LoopState:
                 "its position: those that were in it are skipped",
                 certain=True,
             )
-        if self._speaks and self._has_new_rate():
+        if self._should_log and self._has_new_rate():
             warn_once(
                 "new rate",
                 "the script has set the learning rate after restore(), but its scheduler may "
@@ -451,7 +451,7 @@ class LoopState:
             info(
                 "the loop began with an earlier epoch than was saved: those epochs ran without "
                 "batches; `for epoch in run.epochs(N)` begins with the saved one",
-                always=self._speaks,
+                always=self._should_log,
             )
             self.passes.skipped = False
         elif self._before_head is not None:
@@ -477,12 +477,12 @@ class LoopState:
             info(
                 "the saved epoch had no batch left, so the loop over the loader was empty. The "
                 "code after it has to allow for that, for example with `total / max(1, batches)`",
-                always=self._speaks,
+                always=self._should_log,
             )
 
     def doubt(self, reason: str, *, certain: bool = False) -> None:
         """Say why a resume is not exact, or on which condition it is."""
-        if self._speaks and (certain or self._may_be_exact):
+        if self._should_log and (certain or self._may_be_exact):
             how = "is not exact:" if certain else "is exact only if"
             warn_once(reason, f"the resume {how} {reason}")
 
@@ -502,7 +502,7 @@ class LoopState:
                 info(
                     f"the script had left its loop in epoch {first} of {count} and closed the run, "
                     f"so no later epoch is run; set {CONTINUE_VARIABLE}=1 to go on",
-                    always=self._speaks,
+                    always=self._should_log,
                 )
             count = min(count, first + 1)
             if self.passes is not None:

@@ -162,7 +162,7 @@ class Passes(OrderOnly):
         if self._is_peeking:
             self.loop.doubt("the loop trains on a pass that it had only looked at", certain=True)
         if self._resumed is not None and self.passes > self._resumed.passes:
-            self._check_epoch_goes_on(self._resumed)
+            self._check_epoch_advances(self._resumed)
         self._saved = None
         self._trained_in_pass = self._has_trained = True
         self._is_peeking = self.gave_nothing = False
@@ -230,7 +230,7 @@ class Passes(OrderOnly):
         """Fetch a batch."""
         self._steps_since_fetch = 0
         if iterator is self._outdated() and iterator is not self.loader._iterator:
-            iterator = self._in_place_of(iterator)
+            iterator = self._replacement_for(iterator)
         if threading.get_ident() != self._thread:
             self.ahead.give_up()
             return plain(iterator)
@@ -248,7 +248,7 @@ class Passes(OrderOnly):
             self.ahead.fetched(position)
         return batch
 
-    def _check_epoch_goes_on(self, saved: Place) -> None:
+    def _check_epoch_advances(self, saved: Place) -> None:
         """Say so if the pass after the saved one has an epoch that was trained on before."""
         self._resumed = None
         epoch = self._epoch()
@@ -267,7 +267,7 @@ class Passes(OrderOnly):
         self.loader._iterator = None
         return plain()
 
-    def _in_place_of(self, outdated: Any) -> Any:
+    def _replacement_for(self, outdated: Any) -> Any:
         """Return the iterator to use where the script holds one from before the restore."""
         if self._saved is not None and not self._returned:
             self._rebuild(self._saved)

@@ -14,9 +14,9 @@ from typing import Any, Final, NamedTuple
 #: Steps in a report; those after a jump that are reported too; and the calm ones that end it.
 _STEPS_KEPT: Final = 12
 _STEPS_AFTER: Final = 3
-_CALM_STEPS: Final = 4
+_NORMAL_STEPS: Final = 4
 #: After so many steps a higher level is the usual one.
-_ODD_STEPS_MAX: Final = 5000
+_ANOMALOUS_STEPS_MAX: Final = 5000
 #: Steps before a jump is known as one, and the weight of a step in the running means.
 _FIRST_STEPS: Final = 8
 _WEIGHT: Final = 1 / 8
@@ -62,7 +62,7 @@ class OddSteps:
         self._onset: int | None = None
         self._by_loss = False
         self._has_nan = False
-        self._calm = 0
+        self._normal_steps = 0
         self.replayed: range | None = None
         self.can_skip = False
 
@@ -82,16 +82,16 @@ class OddSteps:
         by_loss = loss is not None and (not math.isfinite(loss) or self._is_high(loss))
         is_high = self._count >= _FIRST_STEPS and (norm or 0.0) > _NORM_TIMES * self._norm > 0
         if is_nan or by_loss or is_high:
-            self._odd(step, by_loss=by_loss, is_nan=is_nan)
+            self._on_anomalous(step, by_loss=by_loss, is_nan=is_nan)
         else:
-            self._sound(step, loss, norm)
+            self._on_normal(step, loss, norm)
 
     def _is_high(self, loss: float) -> bool:
         allowed = max(_LOSS_SHARE * abs(self._loss), _LOSS_DEVIATIONS * self._deviation)
         return self._count >= _FIRST_STEPS and loss > self._loss + allowed
 
-    def _odd(self, step: int, *, by_loss: bool, is_nan: bool) -> None:
-        self._calm = 0
+    def _on_anomalous(self, step: int, *, by_loss: bool, is_nan: bool) -> None:
+        self._normal_steps = 0
         is_first_nan = is_nan and not self._has_nan
         self._has_nan |= is_nan
         if self._onset is None or (is_first_nan and step > self._onset + _STEPS_AFTER):
@@ -100,10 +100,10 @@ class OddSteps:
         age = step - self._onset
         if age == 0 or is_first_nan or (age == _STEPS_AFTER and not self._has_nan):
             self._report("odd", self._onset, by_loss=self._by_loss)
-        elif age > _ODD_STEPS_MAX and not is_nan:
+        elif age > _ANOMALOUS_STEPS_MAX and not is_nan:
             self._count = 0
 
-    def _sound(self, step: int, loss: float | None, norm: float | None) -> None:
+    def _on_normal(self, step: int, loss: float | None, norm: float | None) -> None:
         self._count += 1
         weight = max(1 / self._count, _WEIGHT)
         if loss is not None:
@@ -114,8 +114,8 @@ class OddSteps:
             self._norm += weight * (norm - self._norm)
         if self._onset is None:
             return
-        self._calm += 1
-        if self._calm >= _CALM_STEPS:
+        self._normal_steps += 1
+        if self._normal_steps >= _NORMAL_STEPS:
             self._onset = None
             self._has_nan = False
             self._notify(step, state="calm")

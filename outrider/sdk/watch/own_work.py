@@ -64,7 +64,7 @@ class OwnWork:
         self._began: _Time | None = None
         self._parts: list[tuple[_Time, _Time]] = []
         self._steps: deque[list[tuple[_Time, _Time]]] = deque(maxlen=_STEPS_MAX)
-        self._marks = WorkMarks()
+        self._events = WorkMarks()
         #: A pipeline's stage waits for no other, although it may be outside a pass.
         self._is_unblocked = False
 
@@ -88,14 +88,14 @@ class OwnWork:
             _active = None
         self._parts = []
         self._steps.clear()
-        self._marks = WorkMarks()
+        self._events = WorkMarks()
 
     def pop_seconds(self) -> float | None:
         """End a step; return the own work of the newest one that the device has finished."""
         self._outer = self._began = None
         if self._device.first is not None:
             self.stage_may_wait()  # a pass may have been left by an exception
-            self._marks.step_ended()
+            self._events.step_ended()
         if self._parts:
             self._steps.append(self._parts)
             self._parts = []
@@ -155,9 +155,9 @@ class OwnWork:
             if node := next(
                 (tensor.grad_fn for tensor in tensors if tensor.grad_fn is not None), None
             ):
-                node.register_prehook(lambda _: _call(OwnWork._replica_goes_back, None))
+                node.register_prehook(lambda _: _call(OwnWork._on_replica_backward, None))
 
-    def _replica_goes_back(self, _: object) -> None:
+    def _on_replica_backward(self, _: object) -> None:
         self.backward_begins()
         # It runs before the reducer's, which is queued later and waits for the other ranks.
         engine = sys.modules["torch"].autograd.Variable._execution_engine
@@ -165,44 +165,44 @@ class OwnWork:
 
     def backward_begins(self, _: object = None) -> None:
         """Note that a backward pass goes on with all that it needs of other ranks."""
-        if not self._marks.in_pass:
-            self._mark(in_pass=True)
+        if not self._events.in_pass:
+            self._record_event(in_pass=True)
 
     def backward_pauses(self, _: object = None) -> None:
         """Note that a backward pass ends, or is about to wait for others."""
-        if self._marks.in_pass:
-            self._mark(in_pass=False)
+        if self._events.in_pass:
+            self._record_event(in_pass=False)
 
     def before_collective(self, _: object = None) -> None:
         """Note that a collective of equals follows: those that wait in it pass this mark."""
-        if self._marks.is_own_work and not sys.modules["torch"].compiler.is_compiling():
-            self._mark(in_pass=self._marks.in_pass)
+        if self._events.is_own_work and not sys.modules["torch"].compiler.is_compiling():
+            self._record_event(in_pass=self._events.in_pass)
 
     def stage_may_wait(self, _: object = None) -> None:
         """Note that what follows may wait for another stage of a pipeline."""
         self._is_unblocked = False
-        if self._marks.is_own_work:
-            self._mark(in_pass=False)
+        if self._events.is_own_work:
+            self._record_event(in_pass=False)
 
     def stage_goes_on(self, _: object = None) -> None:
         """Note that what follows waits for no other stage of a pipeline."""
         if self._stage_index is not None:
             self._is_unblocked = True
-            if not self._marks.is_own_work:
-                self._mark(in_pass=False)
+            if not self._events.is_own_work:
+                self._record_event(in_pass=False)
 
     def transfers_awaited(self, transfers: Collection[object]) -> None:
         """Note that a stage is about to wait for these sends and receives."""
         if transfers:
             self.stage_may_wait()
 
-    def _mark(self, *, in_pass: bool) -> None:
+    def _record_event(self, *, in_pass: bool) -> None:
         has_device = self._device.first is not None
-        if has_device and self._marks.has_room and not graph_captures.is_active():
+        if has_device and self._events.has_room and not graph_captures.is_active():
             self._add(self._device.mark(timed=False), in_pass=in_pass)
 
     def _add(self, event: Mark, *, in_pass: bool) -> None:
-        self._marks.add(event, in_pass=in_pass, is_own_work=in_pass or self._is_unblocked)
+        self._events.add(event, in_pass=in_pass, is_own_work=in_pass or self._is_unblocked)
 
     def _now(self, *, begins: bool) -> _Time | None:
         if self._device.first is None:
@@ -218,7 +218,7 @@ def device_place() -> DevicePlace | None:
     """Return how far this rank's device has come; None: it is not known. For any thread."""
     work = _active
     with contextlib.suppress(Exception):  # a broken device; the script finds that
-        return None if work is None else work._marks.place(work.stage)
+        return None if work is None else work._events.place(work.stage)
     return None
 
 
@@ -252,27 +252,25 @@ def _install(*, on_device: bool) -> None:
     counters = getattr(sys.modules.get("torch._dynamo.utils"), "counters", {})
     is_compiled = bool(counters.get("stats"))  # such code would be compiled again
     if not is_compiled:
-        _surround(Patch.DDP_PRE_FORWARD, after=OwnWork.replica_begins)
-        _surround(Patch.DDP_POST_FORWARD, before=OwnWork.end, result=OwnWork.replica_returns)
-    _surround(Patch.FSDP_PRE_FORWARD, before=OwnWork.pause, after=OwnWork.begin)
-    _surround(Patch.FSDP_POST_FORWARD, before=OwnWork.end)
-    _surround(
-        Patch.FSDP_PRE_BACKWARD, before=OwnWork.backward_pauses, after=OwnWork.backward_begins
-    )
-    _surround(Patch.FSDP_POST_BACKWARD, before=OwnWork.backward_pauses)
-    _surround(Patch.FSDP_ROOT_BEGIN, after=OwnWork.root_begins)
-    _surround(Patch.FSDP_ROOT_END, before=OwnWork.end)
-    _surround(Patch.STAGE_FORWARD, before=OwnWork.stage_begins, after=OwnWork.end)
-    _surround(Patch.STAGE_BACKWARD, before=OwnWork.backward_begins, after=OwnWork.backward_pauses)
+        _wrap(Patch.DDP_PRE_FORWARD, after=OwnWork.replica_begins)
+        _wrap(Patch.DDP_POST_FORWARD, before=OwnWork.end, result=OwnWork.replica_returns)
+    _wrap(Patch.FSDP_PRE_FORWARD, before=OwnWork.pause, after=OwnWork.begin)
+    _wrap(Patch.FSDP_POST_FORWARD, before=OwnWork.end)
+    _wrap(Patch.FSDP_PRE_BACKWARD, before=OwnWork.backward_pauses, after=OwnWork.backward_begins)
+    _wrap(Patch.FSDP_POST_BACKWARD, before=OwnWork.backward_pauses)
+    _wrap(Patch.FSDP_ROOT_BEGIN, after=OwnWork.root_begins)
+    _wrap(Patch.FSDP_ROOT_END, before=OwnWork.end)
+    _wrap(Patch.STAGE_FORWARD, before=OwnWork.stage_begins, after=OwnWork.end)
+    _wrap(Patch.STAGE_BACKWARD, before=OwnWork.backward_begins, after=OwnWork.backward_pauses)
     if not on_device:
         return
-    _surround(Patch.STAGE_REDUCE, before=OwnWork.before_collective)
-    _surround(Patch.STAGE_WAIT, before=OwnWork.transfers_awaited, after=OwnWork.stage_goes_on)
+    _wrap(Patch.STAGE_REDUCE, before=OwnWork.before_collective)
+    _wrap(Patch.STAGE_WAIT, before=OwnWork.transfers_awaited, after=OwnWork.stage_goes_on)
     for patch in (Patch.SINGLE_SCHEDULE, Patch.MULTI_SCHEDULE):
-        _surround(patch, after=OwnWork.stage_may_wait)
+        _wrap(patch, after=OwnWork.stage_may_wait)
     if not is_compiled:
         for patch in _DTENSOR_COLLECTIVES:
-            _surround(patch, before=OwnWork.before_collective)
+            _wrap(patch, before=OwnWork.before_collective)
         if Patch.STAGE_WAIT.value.module in sys.modules:
             _hook_optimizers()
 
@@ -295,7 +293,7 @@ def _outside_compilation() -> Callable[[_Hook, Any], None]:
     return _call if disable is None else disable(_call)
 
 
-def _surround(
+def _wrap(
     patch: Patch,
     *,
     before: _Hook | None = None,

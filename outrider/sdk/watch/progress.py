@@ -24,8 +24,8 @@ from outrider.sdk.watch.failures import StepFailure
 #: Durations from which the median step is computed.
 _DURATIONS_MAX: Final = 64
 _TRAIN: Final = cells.PHASE_CODES.index("train")
-_NO_FIGURES: Final = (math.nan,) * len(cells.FIGURES)
-_OF_GRADIENTS: Final = (cells.FIGURES.index("loss"), cells.FIGURES.index("grad_norm"))
+_NO_METRICS: Final = (math.nan,) * len(cells.FIGURES)
+_GRADIENT_METRICS: Final = (cells.FIGURES.index("loss"), cells.FIGURES.index("grad_norm"))
 _LR: Final = cells.FIGURES.index("lr")
 _DATA_SECONDS: Final = cells.FIGURES.index("data_s")
 
@@ -77,7 +77,7 @@ class Progress:
         self._begin_ns = 0
         #: End of the step before; 0 after another phase.
         self._previous_end_ns = 0
-        self._figures: tuple[float, ...] = _NO_FIGURES
+        self._metrics: tuple[float, ...] = _NO_METRICS
         self._nans = 0
         self._device: DeviceProgress | None = None
         self._shown = self.page
@@ -164,11 +164,11 @@ class Progress:
 
     def report(self, values: Sequence[Any]) -> None:
         """Add figures of the step in flight, in the order of `cells.FIGURES`."""
-        self._figures, self._nans = merge_figures(self._figures, self._nans, values)
+        self._metrics, self._nans = merge_figures(self._metrics, self._nans, values)
 
     def has_reported(self, name: str) -> bool:
         """Return whether the step in flight has a number for one of `cells.FIGURES`."""
-        return not math.isnan(self._figures[cells.FIGURES.index(name)])
+        return not math.isnan(self._metrics[cells.FIGURES.index(name)])
 
     def observe(self, unchanged: int | None, stage: int, reference_loss: float) -> None:
         """Show what the SDK has observed itself with the next finished step."""
@@ -176,9 +176,9 @@ class Progress:
 
     def has_diverged(self) -> bool:
         """Return whether the step in flight has reported a loss or a norm that is not finite."""
-        metrics = self._figures
-        return metrics is not _NO_FIGURES and any(
-            self._nans >> index & 1 or math.isinf(metrics[index]) for index in _OF_GRADIENTS
+        metrics = self._metrics
+        return metrics is not _NO_METRICS and any(
+            self._nans >> index & 1 or math.isinf(metrics[index]) for index in _GRADIENT_METRICS
         )
 
     def pop_figures(self, learning_rate: Callable[[], float]) -> tuple[tuple[float, ...], int]:
@@ -187,9 +187,9 @@ class Progress:
         Returns:
             The figures, and the bits of those that were reported as NaN.
         """
-        metrics = self._figures
+        metrics = self._metrics
         nans = self._nans
-        self._figures = _NO_FIGURES
+        self._metrics = _NO_METRICS
         self._nans = 0
         if math.isnan(metrics[_LR]) and not nans >> _LR & 1:
             metrics = (*metrics[:_LR], learning_rate(), *metrics[_LR + 1 :])

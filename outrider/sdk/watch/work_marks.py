@@ -11,7 +11,7 @@ from outrider.protocol.device_place import DevicePlace
 from outrider.sdk.devices.device import Mark
 
 #: Of one step; later work in it is not marked.
-_MARKS_MAX: Final = 4096
+_EVENTS_MAX: Final = 4096
 #: The device is hardly further behind: its queue holds about a thousand commands.
 _KEPT: Final = 2048
 
@@ -47,7 +47,7 @@ class WorkMarks:
     @property
     def has_room(self) -> bool:
         """Whether more of this step is to be marked."""
-        return self._count < _MARKS_MAX
+        return self._count < _EVENTS_MAX
 
     def add(self, mark: Mark, *, in_pass: bool, is_own_work: bool) -> None:
         """Add a mark, with what follows it. Nothing is known of what follows a step's last."""
