@@ -158,10 +158,10 @@ def read_holders(job_folder: Path, name: str = HOLDERS, *, slot: int | None = No
             send_every=head["send_every"],
             nodes={at: row.node for at, row in rows.items()},
             partners={row.node: row.partner for row in rows.values()},
-            keepers=_given((at, row.keeper) for at, row in rows.items()),
-            second_partners=_given((row.node, row.second_partner) for row in rows.values()),
-            second_keepers=_given((at, row.second_keeper) for at, row in rows.items()),
-            homes=_given((at, row.home) for at, row in rows.items()),
+            keepers=_without_none((at, row.keeper) for at, row in rows.items()),
+            second_partners=_without_none((row.node, row.second_partner) for row in rows.values()),
+            second_keepers=_without_none((at, row.second_keeper) for at, row in rows.items()),
+            homes=_without_none((at, row.home) for at, row in rows.items()),
             copies_key=head["copies_key"],
             schedule=Schedule(*head["schedule"]),
         )
@@ -169,7 +169,7 @@ def read_holders(job_folder: Path, name: str = HOLDERS, *, slot: int | None = No
         return Holders()
 
 
-def _given(pairs: Iterable[tuple[_Key, str | None]]) -> dict[_Key, str]:
+def _without_none(pairs: Iterable[tuple[_Key, str | None]]) -> dict[_Key, str]:
     return {key: value for key, value in pairs if value is not None}
 
 

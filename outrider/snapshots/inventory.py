@@ -74,7 +74,7 @@ def list_snapshots(
     folders = dict(step_folders(job_folder(root, job)))
     for step in sorted(folders.keys() | rejected.keys(), reverse=True):
         if (snapshot := usable.get(step)) is not None:
-            state, problem = _check(snapshot, values=values) if verify else _look(snapshot)
+            state, problem = _check(snapshot, values=values) if verify else _quick_state(snapshot)
             yield _status(snapshot, state, problem)
             continue
         state, problem = rejected.get(step) or ("incomplete", _progress(folders[step]))
@@ -95,7 +95,7 @@ def _progress(folder: Path) -> str:
     return f"has no MANIFEST; {done} of {begun} begun shards are written, {size_bytes / 1e6:.1f} MB"
 
 
-def _look(snapshot: SnapshotSet) -> tuple[State, str]:
+def _quick_state(snapshot: SnapshotSet) -> tuple[State, str]:
     """Return what is known without reading the shards."""
     with contextlib.suppress(OSError):
         return "damaged", (snapshot.folder / UNSOUND).read_text(errors="replace").strip()

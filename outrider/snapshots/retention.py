@@ -56,7 +56,7 @@ def prune(root: Path, job: str, fence: int, *, keep: int, step: int | None = Non
     valid = [
         at
         for at, folder in folders
-        if (step is None or at <= step) and _is_sound(at, folder, record)
+        if (step is None or at <= step) and _is_valid(at, folder, record)
     ]
     if len(valid) < keep:
         return
@@ -99,7 +99,7 @@ def check_and_prune(root: Path, job: str, *, keep: int, values: bool) -> list[Sn
     return [snapshot for snapshot in before if snapshot.folder and snapshot.step not in left]
 
 
-def _is_sound(step: int, folder: Path, record: FenceRecord) -> bool:
+def _is_valid(step: int, folder: Path, record: FenceRecord) -> bool:
     """Return whether a snapshot counts for retention: MANIFEST whole, trusted, not marked.
 
     The MANIFEST of a large job has tens of megabytes, and the interpreter would be blocked while

@@ -64,9 +64,9 @@ def shard_digests(data: memoryview, kind: str | None = None) -> ShardDigests:
     if start + at != len(data):
         raise RestoreError("not a complete shard: its tensors do not fill it")
     found = {name: str(digest) for name, digest in sorted(groups.items())}
-    whole = _of([digest(data[:start], kind), found], kind)
+    whole = _json_digest([digest(data[:start], kind), found], kind)
     found.pop("own", None)
-    state = _of(
+    state = _json_digest(
         [{key: value for key, value in table["tree"].items() if key not in _OWN}, found], kind
     )
     found.pop("other", None)
@@ -89,5 +89,5 @@ def shard_matches(data: memoryview, expected: str) -> bool:
         return False
 
 
-def _of(value: object, kind: str | None) -> str:
+def _json_digest(value: object, kind: str | None) -> str:
     return digest(memoryview(json.dumps(value).encode()), kind)
