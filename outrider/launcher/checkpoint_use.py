@@ -21,7 +21,7 @@ from outrider.sdk.torch_patches import Function, Patch
 #: Bytes for the path of each kind of evidence.
 _RECORD_BYTES: Final = 512
 #: Paths that are remembered from a script's start.
-_LOOKED_MAX: Final = 10_000
+_LOOKUPS_MAX: Final = 10_000
 _CHECKPOINT_NAME: Final = re.compile(
     r"^(?!.*\.(?:log|jsonl|csv|ya?ml|lock)$).*(?:ckpt|checkpoint|snapshot|state|resume|latest|last"
     r"|progress|step|epoch|model|weights|\.(?:pth?|safetensors|pkl|npz)$)",
@@ -39,10 +39,10 @@ _EVENTS: Final = frozenset(
 _OWN_PACKAGES: Final = ("outrider.sdk.", "outrider.snapshots.")
 #: Functions that remove files, and those that a script calls beside them.
 _REMOVERS: Final = frozenset({"remove", "unlink", "rmtree"})
-_BESIDE_REMOVERS: Final = frozenset({"print", "info", "warning", "mkdir", "makedirs"})
+_HARMLESS_CALLS: Final = frozenset({"print", "info", "warning", "mkdir", "makedirs"})
 
 #: Path -> source file and line of each call that looked at it.
-_Looks = dict[str, set[tuple[str, int]]]
+_Lookups = dict[str, set[tuple[str, int]]]
 
 
 class Evidence(IntEnum):
@@ -72,8 +72,8 @@ class CheckpointUse:
 
     def __init__(self, path: str) -> None:
         self._path = path
-        self._looked: _Looks = {}
-        self._listed: _Looks = {}
+        self._looked_up: _Lookups = {}
+        self._listed: _Lookups = {}
         self._is_starting = True
         self._has_stepped = False
         self._recorded: set[Evidence] = set()
@@ -87,7 +87,7 @@ class CheckpointUse:
         @functools.wraps(plain)
         def stat(path: Any, *arguments: Any, **named: Any) -> os.stat_result:
             if self._is_starting:
-                self._on_look(path, self._looked)
+                self._on_lookup(path, self._looked_up)
             return plain(path, *arguments, **named)
 
         for functions in (os.supports_fd, os.supports_dir_fd, os.supports_follow_symlinks):
@@ -128,7 +128,7 @@ class CheckpointUse:
             case "open":
                 path, _, flags = arguments
                 if not flags & (os.O_WRONLY | os.O_RDWR):
-                    self._on_look(path, self._looked)
+                    self._on_lookup(path, self._looked_up)
                 elif not flags & os.O_APPEND and flags & os.O_TMPFILE != os.O_TMPFILE:
                     self._on_write(path)
             case "os.rename":
@@ -136,7 +136,7 @@ class CheckpointUse:
             case "os.listdir" | "os.scandir":
                 # An import lists the script's folder, too.
                 if self._is_starting and "importlib" not in sys._getframe(2).f_code.co_filename:
-                    self._on_look(arguments[0] or ".", self._listed)
+                    self._on_lookup(arguments[0] or ".", self._listed)
             case "import":
                 # A library that is found imports its parts next, and is in `sys.modules` by then.
                 if self._has_stepped:
@@ -146,8 +146,8 @@ class CheckpointUse:
             case _:
                 pass
 
-    def _on_look(self, target: object, paths: _Looks) -> None:
-        if self._is_starting and len(paths) < _LOOKED_MAX:
+    def _on_lookup(self, target: object, paths: _Lookups) -> None:
+        if self._is_starting and len(paths) < _LOOKUPS_MAX:
             path = _absolute(target)
             counts = paths is self._listed or _CHECKPOINT_NAME.match(os.path.basename(path))
             if counts and not _is_own(caller := _caller()):
@@ -164,7 +164,7 @@ class CheckpointUse:
         if _CHECKPOINT_NAME.match(name):
             self._is_starting = False
             listed = {folder, os.path.dirname(folder)} if in_checkpoint else {folder}
-            lookups = self._looked.get(path, set()).union(
+            lookups = self._looked_up.get(path, set()).union(
                 *(self._listed.get(name, ()) for name in listed)
             )
             if not all(_only_removes(*lookup) for lookup in lookups):
@@ -212,7 +212,7 @@ def _only_removes(source: str, line: int) -> bool:
     for node in ast.walk(tree):
         if isinstance(node, ast.If | ast.For) and node.lineno <= line <= (node.end_lineno or 0):
             actions = _actions(node)
-            if actions & _REMOVERS and actions <= _REMOVERS | _BESIDE_REMOVERS:
+            if actions & _REMOVERS and actions <= _REMOVERS | _HARMLESS_CALLS:
                 return True
     return False
 

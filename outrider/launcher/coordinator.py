@@ -179,8 +179,8 @@ class Coordinator:
         self._stop_cause: Failure | None = None
         self._writing_t = -math.inf  # when a launcher last reported a rank that writes
         self._held_t = -math.inf  # when one last reported that the site waits with the restart
-        #: Nodes with ranks of the running attempt that the site has quarantined of service.
-        self._taken_out: set[str] = set()
+        #: Nodes with ranks of the running attempt that the site has quarantined.
+        self._quarantined: set[str] = set()
         #: Nodes whose killed ranks are no longer waited for. Once those end, they can run others.
         self._stuck: set[str] = set()
         self._failure: Failure | None = None
@@ -298,15 +298,20 @@ class Coordinator:
 
     def has_majority(self, now: float) -> bool:
         """Return whether at least half as many launchers are heard as the job has nodes."""
-        return 2 * self._count_heard(now) >= len(self.layout.slots)
+        return 2 * self._count_responsive(now) >= len(self.layout.slots)
 
     def claim(self, address: str, port: int, now: float) -> Claim:
         """Return what another coordinator of the same job compares itself with."""
         layout = self.layout
-        strength = (layout.attempt, self._count_heard(now), self._took_over, layout.coordinator)
+        strength = (
+            layout.attempt,
+            self._count_responsive(now),
+            self._took_over,
+            layout.coordinator,
+        )
         return Claim(launch=layout.launch, address=address, port=port, strength=strength)
 
-    def _count_heard(self, now: float) -> int:
+    def _count_responsive(self, now: float) -> int:
         return sum(not node.is_silent(now) for node in self.nodes.values())
 
     def _awaits_launchers(self, now: float) -> bool:
@@ -350,7 +355,7 @@ class Coordinator:
             self._out.append((name, part if takes_part else start))
         self._unfinished = sum(layout.ranks)
         self._writing_t = -math.inf
-        self._taken_out.clear()
+        self._quarantined.clear()
         self._enter(Phase.RUNNING, now)
         self._publish_layout(now)
         return self.advance(now)
@@ -444,11 +449,11 @@ class Coordinator:
     def _on_service(self, name: str, *, taken_out: bool) -> None:
         self.nodes[name].taken_out = taken_out
         if not taken_out:
-            self._taken_out.discard(name)
+            self._quarantined.discard(name)
         elif self.phase is Phase.RUNNING and name in self._first_ranks:
-            if not self._taken_out:
+            if not self._quarantined:
                 self.log.append(f"the site has quarantined {name}: waiting for its replacement")
-            self._taken_out.add(name)
+            self._quarantined.add(name)
 
     def _on_order(self, order: RestartOrder, now: float) -> None:
         layout = self.layout
@@ -527,7 +532,7 @@ class Coordinator:
             other.join.site_acts for other in self.nodes.values() if not other.is_silent(now)
         )
         wait = self.plan.order_seconds if site_acts else SETTLE_SECONDS
-        if site_acts and is_planned and not self._taken_out:
+        if site_acts and is_planned and not self._quarantined:
             site_acts = False
             wait = LEAVING_SECONDS
         self._failure = Failure(
@@ -550,7 +555,7 @@ class Coordinator:
         """Return when to act on a failure. The site orders after the survivors have written."""
         if not failure.awaits_order:
             return failure.decide_t
-        seconds = REPLACEMENT_SECONDS if self._taken_out else self.plan.order_seconds
+        seconds = REPLACEMENT_SECONDS if self._quarantined else self.plan.order_seconds
         deadline = self._after_writing(failure.t + seconds, seconds)
         return max(deadline, self._held_t + self.plan.order_seconds)
 
@@ -787,11 +792,11 @@ class Coordinator:
                 for at, name in zip(positions, first, strict=False)
             )
             is_chosen = in_order or waited >= ORDER_OF_NODES_SECONDS
-            return self._in_former_places(first) if is_chosen else None
+            return self._in_previous_order(first) if is_chosen else None
         enough = len(ordered) >= plan.nodes_min and waited >= plan.join_seconds
         return tuple(ordered) if enough and plan.nodes_min < plan.nodes_max else None
 
-    def _in_former_places(self, names: list[str]) -> tuple[str, ...]:
+    def _in_previous_order(self, names: list[str]) -> tuple[str, ...]:
         """Order the nodes of a requeued job so that ranks start where their copies are."""
         kept: dict[int, str] = {}
         for join in (self.nodes[name].join for name in names):

@@ -188,8 +188,8 @@ class FailedHandshakes:
 
     def __init__(self, secrets: JobSecrets | None, say: Callable[[str], None]) -> None:
         self._secrets = secrets
-        self._say = say
-        self._say_at: float | None = None
+        self._log = say
+        self._warn_at: float | None = None
         #: Since when neither side has waited for a source of secrets.
         self._settled_t: float | None = None
 
@@ -211,13 +211,13 @@ class FailedHandshakes:
                 f"{peer} proves no secret: run the same release on all nodes, or set "
                 f"{SECRET_VARIABLE}=none for all, which leaves the job unprotected"
             )
-        if self._say_at is None:
-            self._say_at = now + PATIENCE_SECONDS
+        if self._warn_at is None:
+            self._warn_at = now + PATIENCE_SECONDS
         if is_pending:
             self._settled_t = None
-            if now >= self._say_at:
-                self._say_at = now + 4 * PATIENCE_SECONDS
-                self._say(f"waiting: {text}")
+            if now >= self._warn_at:
+                self._warn_at = now + 4 * PATIENCE_SECONDS
+                self._log(f"waiting: {text}")
         elif self._settled_t is None:
             self._settled_t = now
         elif now - self._settled_t >= PATIENCE_SECONDS:
@@ -247,7 +247,7 @@ class CoordinatorLink:
         self._clock = AwakeClock()
         self._make_ping = make_ping
         self._options = options
-        self._say = say
+        self._log = say
         self._spawn = spawn
         self._on_message = on_message
         self._introduce = introduce
@@ -261,13 +261,13 @@ class CoordinatorLink:
         self._unproven: dict[Channel, None] = {}  # in their handshake, the oldest first
         self._files_max = 0
         self._has_refused = False  # a launcher without a secret
-        self._up: Channel | None = None  # to the coordinator on another node
+        self._upstream: Channel | None = None  # to the coordinator on another node
         self._prepared_attempt = 0  # the newest one whose fence is being raised
         self.port = 0
         self._first_server: asyncio.Server | None = None  # at the job's endpoint
         self._following: asyncio.Task[None] | None = None
         self.is_new = True
-        self._heard_t = 0.0  # last line of the coordinator
+        self._last_received_t = 0.0  # last line of the coordinator
         self.order: RestartOrder | None = None  # the site's newest
         self.over = False  # the job, or this launcher's part in it
 
@@ -292,7 +292,7 @@ class CoordinatorLink:
         self.port = self._server.sockets[0].getsockname()[1]
         target = await self._coordinator_among(options.join)
         if self._secrets is None:
-            self._say("warning: this job has no secret: whoever reaches its ports can restart it")
+            self._log("warning: this job has no secret: whoever reaches its ports can restart it")
         if options.snapshots and options.endpoint is not None:
             file = SuccessorFile(options.snapshots, options.plan.job, options.endpoint)
             target = target or await self._find_successor(file)
@@ -316,7 +316,7 @@ class CoordinatorLink:
         """Return the launcher that coordinates; one that is taking over is waited for."""
         began = time.monotonic()
         seconds = 2 * TAKEOVER_SECONDS
-        failures = FailedHandshakes(self._secrets, self._say)
+        failures = FailedHandshakes(self._secrets, self._log)
         for launcher in itertools.cycle(launchers):
             try:
                 if await _exchange(launcher, Ping(), self._secrets):
@@ -345,7 +345,7 @@ class CoordinatorLink:
         for server in (self._server, self._first_server):
             if server is not None:
                 server.close()
-        for channel in [*self._connections.values(), *([self._up] if self._up else [])]:
+        for channel in [*self._connections.values(), *([self._upstream] if self._upstream else [])]:
             await channel.flush(LAST_SECONDS)
             channel.close()
 
@@ -353,8 +353,8 @@ class CoordinatorLink:
         """Send a message to the coordinator."""
         if self._coordinator is not None:
             self._dispatch(self._coordinator.observe(self._node, message, self._clock.now()))
-        elif self._up is not None:
-            self._up.send(encode(message))
+        elif self._upstream is not None:
+            self._upstream.send(encode(message))
 
     def on_order(self, order: RestartOrder) -> None:
         """Pass the site's restart order on to the coordinator."""
@@ -373,7 +373,7 @@ class CoordinatorLink:
     def _handle(self, message: ToLauncher) -> None:
         if isinstance(message, Layout):
             if message.running and self._node in message.spares and not self._slots:
-                self._say(f"{self._node} waits as a spare of job {self._options.plan.job}")
+                self._log(f"{self._node} waits as a spare of job {self._options.plan.job}")
             self._layout = message
             if message.running:
                 self._slots = message.slots
@@ -397,9 +397,9 @@ class CoordinatorLink:
 
     def _follow_instead(self, target: Address) -> None:
         """Leave the present coordinator, or stop being it, for the one that the job has."""
-        if self._up is not None and self._up.peer == target:
+        if self._upstream is not None and self._upstream.peer == target:
             return
-        self._say(f"the job is coordinated at {target[0]}:{target[1]}")
+        self._log(f"the job is coordinated at {target[0]}:{target[1]}")
         self._coordinator = None
         self._layout = Layout()
         for channel in self._connections.values():
@@ -449,7 +449,7 @@ class CoordinatorLink:
         except OtherProtocolError:
             if not self._has_refused:
                 self._has_refused = True
-                self._say(
+                self._log(
                     f"refused a connection from {channel.peer[0]} without the job's secret: a "
                     "launcher of an earlier release, or another program"
                 )
@@ -508,7 +508,7 @@ class CoordinatorLink:
         if coordinator is None:
             return
         for line in coordinator.log:
-            self._say(line)
+            self._log(line)
         coordinator.log.clear()
         lines: dict[int, bytes] = {}  # by identity: many launchers may get one large message
         for node, message in messages:
@@ -531,7 +531,7 @@ class CoordinatorLink:
         command = self._options.request_spare
         warning = f"warning: no spare in place of {lost}: {command[0]}"
         if (failure := unsafe_value(command, {"lost": lost})) is not None:
-            self._say(f"{warning}: {failure}")
+            self._log(f"{warning}: {failure}")
             return
         for number, seconds in enumerate(REQUEST_WAITS_SECONDS, start=1):
             await asyncio.sleep(seconds)
@@ -549,9 +549,9 @@ class CoordinatorLink:
             )
             result = await run_command(fill(command, {"lost": lost}), REQUEST_SECONDS, script)
             if result.failure is None:
-                self._say(f"asked for a spare in place of {lost}: {result.output or 'accepted'}")
+                self._log(f"asked for a spare in place of {lost}: {result.output or 'accepted'}")
                 return
-            self._say(f"{warning}: {result.failure} (try {number} of {len(REQUEST_WAITS_SECONDS)})")
+            self._log(f"{warning}: {result.failure} (try {number} of {len(REQUEST_WAITS_SECONDS)})")
 
     async def _prepare(self, coordinator: Coordinator, attempt: int) -> None:
         """Raise the fence, so that nothing of the attempt before writes a snapshot any more."""
@@ -566,7 +566,7 @@ class CoordinatorLink:
                     fence = (await asyncio.to_thread(raise_fence, root, job, fence)).fence
             except (TimeoutError, OSError, SnapshotError, ValueError) as error:
                 reason = " ".join(str(error).split()) or f"no answer in {FENCE_SECONDS:g} s"
-                self._say(f"warning: {root}: {reason}: old processes may still write snapshots")
+                self._log(f"warning: {root}: {reason}: old processes may still write snapshots")
         if coordinator.phase is Phase.PREPARING and coordinator.layout.attempt == attempt:
             self._dispatch(coordinator.begin(fence, self._clock.now()))
 
@@ -578,11 +578,11 @@ class CoordinatorLink:
             if self._coordinator is not None:
                 self._dispatch(self._coordinator.advance(now))
             elif (
-                self._up is not None
+                self._upstream is not None
                 and self._is_faulty(self._layout.coordinator)
-                and now - self._heard_t > FAULTY_SECONDS
+                and now - self._last_received_t > FAULTY_SECONDS
             ):
-                self._up.abort()
+                self._upstream.abort()
             if count % round(PING_SECONDS / TICK_SECONDS) == 0:
                 self.send(self._make_ping())
                 for channel in self._connections.values():
@@ -606,7 +606,7 @@ class CoordinatorLink:
                     "running, and does a firewall allow this port?"
                 )
             if met:
-                self._say(f"lost the coordinator at {target[0]}:{target[1]}")
+                self._log(f"lost the coordinator at {target[0]}:{target[1]}")
             if not self._is_faulty(self._layout.coordinator):
                 # Once more, in case only the connection broke.
                 met = await self._follow(target, 0.0 if self._layout.members else TAKEOVER_SECONDS)
@@ -625,7 +625,7 @@ class CoordinatorLink:
                 await asyncio.sleep(PING_SECONDS)  # this node is left out, and no other answers
 
     def _take_over(self) -> None:
-        self._say("this launcher coordinates the job now")
+        self._log("this launcher coordinates the job now")
         now = self._clock.now()
         plan = self._options.plan
         if self.order is not None and self._is_faulty(self._layout.coordinator):
@@ -633,7 +633,7 @@ class CoordinatorLink:
             for member in self._layout.members:
                 if member.node != self._node:
                     self._spawn(send_once((member.address, member.port), self.order, self._secrets))
-        silent = now - self._heard_t > SILENT_SECONDS - PING_SECONDS
+        silent = now - self._last_received_t > SILENT_SECONDS - PING_SECONDS
         layout = self._layout
         self._coordinator = Coordinator.take_over(
             plan, self._node, layout, now, after_silence=silent
@@ -690,7 +690,7 @@ class CoordinatorLink:
         """
         deadline = time.monotonic() + seconds
         warn_at = time.monotonic() + PATIENCE_SECONDS
-        failures = FailedHandshakes(self._secrets, self._say)
+        failures = FailedHandshakes(self._secrets, self._log)
         while not self.over:
             try:
                 connection = asyncio.open_connection(*target, limit=LINE_BYTES_MAX)
@@ -701,7 +701,7 @@ class CoordinatorLink:
                 if time.monotonic() >= warn_at:
                     warn_at += 4 * PATIENCE_SECONDS
                     why = error.strerror or "no answer"
-                    self._say(f"waiting for the first node at {target[0]}:{target[1]}: {why}")
+                    self._log(f"waiting for the first node at {target[0]}:{target[1]}: {why}")
             else:
                 try:
                     if await self._receive(Channel(reader, writer, self._secrets)):
@@ -722,29 +722,29 @@ class CoordinatorLink:
             AuthenticationError: the peer has proved no secret of the job.
         """
         answered = False
-        self._up = channel
-        self._heard_t = self._clock.now()
+        self._upstream = channel
+        self._last_received_t = self._clock.now()
         try:
             await asyncio.wait_for(channel.authenticate(), SILENT_SECONDS)
-            self._heard_t = self._clock.now()
+            self._last_received_t = self._clock.now()
             self._introduce()
             with contextlib.suppress(AuthenticationError):  # a changed line ends the connection
                 while line := await self._next_line(channel):
                     answered = True
-                    self._heard_t = self._clock.now()
+                    self._last_received_t = self._clock.now()
                     if line.strip():
                         self._handle(decode_to_launcher(line))
         except (OSError, TimeoutError, ValueError, *UNREADABLE):
             pass
         finally:
-            if self._up is channel:
-                self._up = None
+            if self._upstream is channel:
+                self._upstream = None
             channel.close()
         return answered
 
     async def _next_line(self, channel: Channel) -> bytes:
         """Return the coordinator's next line. Raises TimeoutError if it is silent for too long."""
-        while (seconds := self._heard_t + SILENT_SECONDS - self._clock.now()) > 0:
+        while (seconds := self._last_received_t + SILENT_SECONDS - self._clock.now()) > 0:
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(seconds):
                     return await channel.receive()

@@ -33,7 +33,7 @@ def describe_hang(dumps: Mapping[int, str]) -> list[str]:
         verdict = f"the hang is probably in {_ranks(odd)}: all others have the same stack"
     else:
         verdict = "no rank stands out by these stacks alone"
-    return [verdict, *(f"  {_ranks(ranks)}: {_place(stack)}" for stack, ranks in groups.items())]
+    return [verdict, *(f"  {_ranks(ranks)}: {_location(stack)}" for stack, ranks in groups.items())]
 
 
 def _ranks(ranks: list[int]) -> str:
@@ -44,7 +44,7 @@ def _is_waiting(stack: _Stack) -> bool:
     return activity_of([frame for frame, _ in stack]) in WAITING
 
 
-def _place(stack: _Stack) -> str:
+def _location(stack: _Stack) -> str:
     if not stack:
         return "no answer: stopped, or held in the kernel"
     locations = [f"{frame.function} ({frame.file}:{line})" for frame, line in stack]

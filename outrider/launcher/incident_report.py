@@ -50,7 +50,7 @@ class IncidentReport:
         site = read_config(config)
         self._urls = [member.url for member in site.get(WitnessSection).members]
         self._token = site.get(SecuritySection).viewer_tokens()[0]
-        self._say = say
+        self._log = say
         self._describe_hang = describe_hang
         self._last_step_t = last_step_t
         self._pauses = StepPauses()
@@ -64,7 +64,7 @@ class IncidentReport:
             await self.report()
             seconds = self._pauses.check(self._last_step_t(), time.time())
             if seconds and self._opened <= self._ended and (lines := await self._describe_hang()):
-                self._say(
+                self._log(
                     f"no progress: no optimizer step for {seconds:.0f} s, and no incident so far. "
                     "Unless the job evaluates or saves, " + "\n".join(lines)
                 )
@@ -77,13 +77,13 @@ class IncidentReport:
                 if incident.state in ("suspected", "refuted"):
                     continue
                 self._opened.add(incident.incident)
-                self._say(f"{name} opened: {incident.explanation}")
+                self._log(f"{name} opened: {incident.explanation}")
                 is_hang = incident.fault in HANGS and incident.state not in _ENDED
                 if is_hang and (lines := await self._describe_hang()):
-                    self._say("\n".join(lines))
+                    self._log("\n".join(lines))
             if incident.state in _ENDED and incident.incident not in self._ended:
                 self._ended.add(incident.incident)
-                self._say(f"{name} ended: {incident.state}")
+                self._log(f"{name} ended: {incident.state}")
 
     def _fetch(self) -> list[_Incident]:
         """Return the newest incidents, from the first witness that answers."""

@@ -104,7 +104,7 @@ class Launcher:
     def __init__(self, options: LaunchOptions, say: Callable[[str], None]) -> None:
         self._options = options
         self._output = RankOutput(options.log_dir, options.log_bytes_max, options.shown, say)
-        self._say = self._output.say
+        self._log = self._output.say
         self._preload = options.preload
         self._node = options.node
         self._start: Start | None = None
@@ -117,14 +117,14 @@ class Launcher:
         self._stopping = False
         self._ending: asyncio.Task[None] | None = None  # the time that the ranks get to end
         self._leaving = 0  # the signal that asked this launcher to end
-        self._leaves: asyncio.Task[None] | None = None  # what has to end before it does so
+        self._leave_task: asyncio.Task[None] | None = None  # what has to end before it does so
         self._was_interrupted = False  # by Ctrl-C
         self._exit_code: asyncio.Future[int] = asyncio.get_running_loop().create_future()
         self._warm: asyncio.StreamWriter | None = None
         self._warm_process: asyncio.subprocess.Process | None = None
         self._tasks: set[asyncio.Task[Any]] = set()
         self._link = CoordinatorLink(
-            options, self._say, self._spawn, self._handle, self._introduce, self._make_ping
+            options, self._log, self._spawn, self._handle, self._introduce, self._make_ping
         )
         self._agent = (
             AgentLink(options.agent, self._link.on_order, self._link.on_release, options.batch_host)
@@ -132,7 +132,7 @@ class Launcher:
             else None
         )
         if not options.agent and not options.node_rank and "SLURM_JOB_ID" in os.environ:
-            self._say(
+            self._log(
                 "no agent's socket is in sight, so no site watches this job; a container needs "
                 "--container-mounts=/run/outrider:/run/outrider:ro"
             )
@@ -154,19 +154,19 @@ class Launcher:
             if self._agent is not None:
                 self._node = await self._agent.connect(self._options.plan.job) or self._node
             if obstacle := self._options.preload_obstacle:
-                self._say(
+                self._log(
                     f"torch is not preloaded, because {obstacle} may set variables that it reads; "
                     "if it sets none, --preload torch makes restarts faster"
                 )
             await self._start_warm_process()
             if not await self._link.open(self._node):
-                self._say("the job that asked for this spare has ended")
+                self._log("the job that asked for this spare has ended")
                 return 0
             if (config := self._options.watched_config) is None:
                 return await self._exit_code
             from outrider.launcher.incident_report import IncidentReport
 
-            incidents = IncidentReport(config, self._say, self._describe_hang, self._last_step_t)
+            incidents = IncidentReport(config, self._log, self._describe_hang, self._last_step_t)
             self._spawn(incidents.follow())
             code = await self._exit_code
             if not self._leaving:
@@ -374,7 +374,7 @@ class Launcher:
         sources = [] if kind == "command" else project_files(target, is_module=kind == "module")
         if line := self._code.check(sources):
             with contextlib.suppress(RuntimeError):  # the launcher has ended meanwhile
-                loop.call_soon_threadsafe(self._say, f"warning: {line}")
+                loop.call_soon_threadsafe(self._log, f"warning: {line}")
 
     def _site_timeouts(self, start: Start) -> timeout_order.SiteTimeouts | None:
         """Return what the job's time-outs are compared with; None: one machine without a site."""
@@ -393,7 +393,7 @@ class Launcher:
             *timeout_order.grace_warnings(site, "--shutdown-timeout", grace_seconds),
             *timeout_order.slurm_warnings(site, slurm),
         ):
-            self._say(f"warning: {text}")
+            self._log(f"warning: {text}")
 
     def _stop_ranks(self, stop: Stop) -> None:
         """End the ranks of an attempt, then report that they are gone."""
@@ -420,7 +420,7 @@ class Launcher:
         while self._is_training() and time.monotonic() < deadline:
             await asyncio.sleep(TICK_SECONDS)
         if grace_seconds > 0 and self._is_writing():
-            self._say(
+            self._log(
                 f"a snapshot is still being written after {grace_seconds:g} s: waiting while it "
                 f"makes progress, at most {WRITING_SECONDS_MAX / 60:g} minutes"
             )
@@ -428,7 +428,7 @@ class Launcher:
                 await asyncio.sleep(TICK_SECONDS)
             if self._is_training():
                 why = "takes too long" if self._is_writing() else "is finished or stalled"
-                self._say(f"the snapshot {why}: the remaining ranks are killed")
+                self._log(f"the snapshot {why}: the remaining ranks are killed")
         if self._is_training():
             self._signal_ranks(signal.SIGKILL)
 
@@ -453,8 +453,8 @@ class Launcher:
         self._link.over = True
         self._stopping = True
         await self._end_ranks(signal.SIGTERM, self._options.plan.grace_seconds)
-        if self._leaves is not None:
-            await self._leaves
+        if self._leave_task is not None:
+            await self._leave_task
         for rank in self._ranks.values():
             if rank.rank == finish.rank:
                 await self._explain_failure(rank)
@@ -462,7 +462,7 @@ class Launcher:
             try:
                 path.write_text(f"{finish.code}\n", encoding="ascii")
             except OSError as error:
-                self._say(f"{path}: cannot be written: {error.strerror}")
+                self._log(f"{path}: cannot be written: {error.strerror}")
         self._set_exit_code(finish.code)
 
     def _is_training(self) -> bool:
@@ -502,7 +502,7 @@ class Launcher:
             match json.loads(line):
                 case {"ready": {"left_out": [_, *_] as left_out}}:
                     names = ", ".join(left_out)
-                    self._say(
+                    self._log(
                         f"{names}: imported by each rank itself (the import opens a device, starts "
                         "a thread or reads the rank)"
                     )
@@ -519,10 +519,10 @@ class Launcher:
         if not (was_ready or self._link.over):
             if not self._preload:
                 raise LauncherError("the process that starts ranks ends at its own start")
-            self._say(f"warning: {', '.join(self._preload)}: cannot be preloaded")
+            self._log(f"warning: {', '.join(self._preload)}: cannot be preloaded")
             self._preload = ()
         # It was killed, and its ranks with it.
-        self._say("the process that starts ranks has ended; starting it again")
+        self._log("the process that starts ranks has ended; starting it again")
         await self._start_warm_process()
         for local_rank, rank in self._ranks.items():
             if rank.code is None:
@@ -578,7 +578,7 @@ class Launcher:
         heading = f"rank {rank.rank} failed first, with {how}" + (
             "; its last lines:" if lines else ""
         )
-        self._say("\n".join([*found, heading, *lines]))
+        self._log("\n".join([*found, heading, *lines]))
 
     # --- signals ---
 
@@ -594,9 +594,9 @@ class Launcher:
                 self._set_exit_code(128 + number)
                 return
             self._was_interrupted = True
-            self._say("SIGINT: the ranks are asked to end; a second Ctrl-C kills them")
+            self._log("SIGINT: the ranks are asked to end; a second Ctrl-C kills them")
         elif not self._leaving:
-            self._say(f"{signal.Signals(number).name}: the ranks are asked to end")
+            self._log(f"{signal.Signals(number).name}: the ranks are asked to end")
         if self._leaving:
             return
         self._leaving = number
@@ -605,8 +605,8 @@ class Launcher:
         asked_ns = time.monotonic_ns()
         ending = self._end_ranks(passed_on, self._options.plan.grace_seconds)
         saving = self._spawn(self._save_frozen_ranks(asked_ns))
-        self._leaves = self._spawn(asyncio.wait([ending, saving]))
-        self._leaves.add_done_callback(lambda _: self._set_exit_code(128 + number))
+        self._leave_task = self._spawn(asyncio.wait([ending, saving]))
+        self._leave_task.add_done_callback(lambda _: self._set_exit_code(128 + number))
         self._link.send(Leaving(reason=signal.Signals(number).name))
 
     async def _save_frozen_ranks(self, asked_ns: int) -> None:
@@ -636,7 +636,7 @@ class Launcher:
                 "fence": start.fence,
             }
             if result := await _write_copies(arguments):
-                self._say(f"a rank has not saved its state: {result}")
+                self._log(f"a rank has not saved its state: {result}")
 
 
 def rank_environment(

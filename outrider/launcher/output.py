@@ -86,7 +86,7 @@ class RankOutput:
             tempfile.TemporaryFile(dir=self.folder).close()
         except OSError as error:
             raise InputError(f"{self.folder}: {error.strerror}", key="--log-dir") from None
-        self._say = say
+        self._log = say
         self._messages: deque[str] = deque(maxlen=MESSAGES_MAX)
         self._bytes_max = bytes_max
         self._shown = shown
@@ -147,7 +147,7 @@ class RankOutput:
                     self._streams.remove(stream)
             while self._messages:
                 with _tolerating_errors(sys.stderr.buffer):
-                    self._say(self._messages.popleft())
+                    self._log(self._messages.popleft())
 
     def _follow(self, stream: _Stream, *, ended: bool) -> None:
         """Show what was written since the last call; of a stream that ended, also half a line."""
@@ -165,7 +165,7 @@ class RankOutput:
         if not stream.rest or not (ended or is_idle):
             return
         if not stream.prefix:
-            _pass_on(stream, len(stream.rest))
+            _forward(stream, len(stream.rest))
         elif ended or (b"\r" not in stream.rest and os.isatty(0)):
             # Only a person at a terminal waits for a prompt. The echo of the answer ends its line.
             _write(stream, [stream.rest], end=b"\n" if ended else b"")
@@ -207,7 +207,7 @@ def _show(stream: _Stream, chunk: bytes) -> None:
         stream.rest += chunk
         whole = max(stream.rest.rfind(b"\n"), stream.rest.rfind(b"\r")) + 1
         holds = stream.whole_lines and len(stream.rest) - whole <= CHUNK_BYTES
-        _pass_on(stream, whole if holds else len(stream.rest))
+        _forward(stream, whole if holds else len(stream.rest))
         return
     *lines, stream.rest = (stream.rest + chunk).split(b"\n")
     if len(stream.rest) > LINE_BYTES_MAX:
@@ -219,7 +219,7 @@ def _show(stream: _Stream, chunk: bytes) -> None:
     _write(stream, lines)
 
 
-def _pass_on(stream: _Stream, size_bytes: int) -> None:
+def _forward(stream: _Stream, size_bytes: int) -> None:
     """Write the beginning of what was held back, unchanged."""
     piece = stream.rest[:size_bytes]
     stream.rest = stream.rest[size_bytes:]
