@@ -112,12 +112,12 @@ _OUTRIDER: Final[dict[str, tuple[str, str | None, float]]] = {
 }
 #: Series of the Ascend and AMD exporters that `catalogue/messages/reports.toml` judges. The AMD
 #: exporter may be set to put any text before its names (`MetricsFieldPrefix`).
-_OF_ASCEND: Final = (
+_ASCEND_SERIES: Final = (
     "npu_chip_info_health_status",
     "npu_chip_info_link_status",
     "npu_chip_info_network_status",
 )
-_OF_AMD: Final = ("gpu_health", "gpu_ecc_uncorrect_total")
+_AMD_SERIES: Final = ("gpu_health", "gpu_ecc_uncorrect_total")
 #: The result of each of DCGM's health watches: 0 passed, 10 a warning, 20 failed. Source:
 #: dcgm-exporter, `internal/pkg/collector/gpu_health_collector.go`.
 HEALTH_STATUS: Final = "DCGM_EXP_GPU_HEALTH_STATUS"
@@ -200,10 +200,10 @@ def gpu_measure(name: str, labels: dict[str, str]) -> tuple[str, str, float] | N
         return measure, part, 1.0
     if name == HEALTH_STATUS:
         return "field", f"{name} {labels.get('health_watch', 'ALL')}", 1.0
-    if name in _OF_ASCEND or name.removeprefix("amd_") in _OF_AMD:
+    if name in _ASCEND_SERIES or name.removeprefix("amd_") in _AMD_SERIES:
         return "field", name.removeprefix("amd_"), 1.0
-    if "gpu_id" in labels and name.endswith(_OF_AMD):
-        return "field", next(filter(name.endswith, _OF_AMD)), 1.0
+    if "gpu_id" in labels and name.endswith(_AMD_SERIES):
+        return "field", next(filter(name.endswith, _AMD_SERIES)), 1.0
     if name.startswith("outrider_gpu_"):
         if not (entry := _OUTRIDER.get(name)):
             return None

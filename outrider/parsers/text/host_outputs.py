@@ -8,7 +8,7 @@ _PREFIX: Final = re.compile(r"([A-Za-z\d][\w.-]{0,252}):(?: |\r?$)")
 _RULER: Final = re.compile(r"-{15,16}")
 #: Machines with the same output share a heading, such as `gpu[01-04] (4)`.
 _BELOW_RULER: Final = re.compile(r"(\w[\w.,\[\]-]{0,2000})(?: \(\d+\))?")
-_OF_ANSIBLE: Final = re.compile(r"([\w.-]+) \| (?:CHANGED|SUCCESS|FAILED|UNREACHABLE)\b.*")
+_ANSIBLE_HEADING: Final = re.compile(r"([\w.-]+) \| (?:CHANGED|SUCCESS|FAILED|UNREACHABLE)\b.*")
 _LINES_TRIED: Final = 200
 #: The command, and complaints about machines that did not answer, may precede a heading.
 _FIRST_HEADING_LINE_MAX: Final = 10
@@ -59,7 +59,7 @@ def _below_headings(lines: Iterable[str]) -> Iterator[HostLine]:
     for number, line in enumerate(lines, 1):
         if _RULER.fullmatch(line.strip()):
             in_heading = not in_heading
-        elif heading := (_BELOW_RULER if in_heading else _OF_ANSIBLE).fullmatch(line.strip()):
+        elif heading := (_BELOW_RULER if in_heading else _ANSIBLE_HEADING).fullmatch(line.strip()):
             host = heading[1]
             yield HostLine(host, number, "")  # a machine may have printed nothing
         else:

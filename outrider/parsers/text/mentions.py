@@ -29,12 +29,12 @@ _CODE: Final = re.compile(
     r"""(?:^\s*|\S  )# [^#]*$|^\s*(?:[\w.]{1,80}\([frb]?|echo )["']|^\s+(?:\"{3}|'{3})"""
 )
 #: A line without any of these has no mention.
-_SIGNS: Final = ('"', "'", "COMMAND=", "ommit", "HEAD is")
+_MENTION_MARKERS: Final = ('"', "'", "COMMAND=", "ommit", "HEAD is")
 
 
 def without_mentions(line: str) -> str:
     """Return a line with two dots in place of each mention."""
-    if not any(map(line.__contains__, _SIGNS)):
+    if not any(map(line.__contains__, _MENTION_MARKERS)):
         return line
     return _pattern().sub("..", line)
 

@@ -45,7 +45,7 @@ _WITH_COMMAND: Final = re.compile(
 #: GNU time and PyCharm give the signal's number.
 _BY_NUMBER: Final = re.compile(r"(?:Command terminated|\d \(interrupted) by signal (\d{1,2})\b")
 _NUMBERS: Final = {number.value: number for number in _NAMES}
-_OF_ZSH: Final = re.compile(r"(?:zsh:|\[\d{1,3}\][ +-]+\d{1,9}) ([a-z ]{5,30}?)(?:  | \(core)")
+_ZSH_REPORT: Final = re.compile(r"(?:zsh:|\[\d{1,3}\][ +-]+\d{1,9}) ([a-z ]{5,30}?)(?:  | \(core)")
 _ZSH_NAMES: Final = {name.lower(): number for name, number in _SIGNALS.items()} | {
     "abort": Signals.SIGABRT,
     "illegal hardware instruction": Signals.SIGILL,
@@ -74,7 +74,7 @@ def fatal_signal(line: str) -> Signals | None:
         return _SIGNALS[match["name"]]
     if match := _BY_NUMBER.search(text[-_LINE_CHARS_MAX:]):
         return _NUMBERS.get(int(match[1]))
-    if match := _OF_ZSH.match(text):
+    if match := _ZSH_REPORT.match(text):
         return _ZSH_NAMES.get(match[1])
     if match := _ALONE.search(text[-_LINE_CHARS_MAX:]):
         signal = _SIGNALS[match["name"]]

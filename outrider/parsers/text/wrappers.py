@@ -229,7 +229,9 @@ class _JsonLines:
 
     @classmethod
     def fits(cls, lines: Sequence[bytes]) -> bool:
-        return _most(lines, lambda line: b"{" in line[:161] and cls._text(line) is not line)
+        return _most_lines_match(
+            lines, lambda line: b"{" in line[:161] and cls._text(line) is not line
+        )
 
 
 def _decoded(line: bytes) -> str | None:
@@ -285,7 +287,7 @@ class _JsonExport:
 
     @classmethod
     def fits(cls, lines: Sequence[bytes]) -> bool:
-        return _most(lines, cls._text)
+        return _most_lines_match(lines, cls._text)
 
 
 class _JsonTexts:
@@ -308,7 +310,7 @@ class _JsonTexts:
     @classmethod
     def fits(cls, lines: Sequence[bytes]) -> bool:
         texts = [line for line in lines if line.rstrip(b"\r,")[-1:] not in b"[]{}"]
-        return bool(texts) and _most(texts, lambda line: cls._text(line) is not line)
+        return bool(texts) and _most_lines_match(texts, lambda line: cls._text(line) is not line)
 
 
 class _Csv:
@@ -331,7 +333,7 @@ class _Csv:
         self._host = next((at for at, name in enumerate(names) if name in _HOSTS), None)
         is_of_slurm = "state" in names and not {"jobid", "nodelist", "hostnames"}.isdisjoint(names)
         self.fits = self._count > 1 and (
-            bool(named) or (_most(lines, _is_quoted_row) and not is_of_slurm)
+            bool(named) or (_most_lines_match(lines, _is_quoted_row) and not is_of_slurm)
         )
 
     def _title_rows(self, lines: Sequence[bytes]) -> int:
@@ -423,10 +425,16 @@ class _HostSections:
 class _Html:
     """Text that was copied from the source of a page."""
 
-    _SIGNS: Final = {b"&lt;": b"<", b"&gt;": b">", b"&quot;": b'"', b"&#39;": b"'", b"&amp;": b"&"}
+    _ENTITIES: Final = {
+        b"&lt;": b"<",
+        b"&gt;": b">",
+        b"&quot;": b'"',
+        b"&#39;": b"'",
+        b"&amp;": b"&",
+    }
 
     def feed(self, block: bytes, last: bool) -> bytes:
-        for name, character in self._SIGNS.items():
+        for name, character in self._ENTITIES.items():
             block = block.replace(name, character)
         return block
 
@@ -562,7 +570,7 @@ class _JournalFields:
         return {b"MESSAGE", b"_TRANSPORT"} <= names
 
 
-def _most(lines: Sequence[bytes], fits: Callable[[bytes], object]) -> bool:
+def _most_lines_match(lines: Sequence[bytes], fits: Callable[[bytes], object]) -> bool:
     """Return whether more than half of the lines fit."""
     return sum(1 for line in lines if fits(line)) * 2 > len(lines)
 
@@ -570,7 +578,7 @@ def _most(lines: Sequence[bytes], fits: Callable[[bytes], object]) -> bool:
 def _starts(pattern: bytes) -> Callable[[Sequence[bytes]], bool]:
     """Return a test whether most lines begin with a pattern."""
     compiled = re.compile(pattern)
-    return lambda lines: _most(lines, compiled.match)
+    return lambda lines: _most_lines_match(lines, compiled.match)
 
 
 _TIME: Final = rb"\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d(?:\.\d+)?(?:Z|[+-]\d\d:\d\d)"
@@ -612,7 +620,7 @@ _FORMS: Final[tuple[tuple[Callable[[Sequence[bytes]], bool], Callable[..., Layer
     (_starts(_HOST_TAG), lambda _: _Pattern(rb"^" + _HOST_TAG, rb"\1: ")),
     (_Html.fits, lambda _: _Html()),
     (
-        lambda lines: _most(lines, _has_lost_newlines),
+        lambda lines: _most_lines_match(lines, _has_lost_newlines),
         lambda _: _Pattern(_LOST_NEWLINE.pattern, b"\n"),
     ),
 )
@@ -636,7 +644,7 @@ def _prefix_before(lines: Sequence[bytes], depth: int = 2) -> Callable[..., Laye
         return None
     for prefix in _PREFIXES if depth else ():
         pattern = re.compile(prefix)
-        if not _most(lines, pattern.match):
+        if not _most_lines_match(lines, pattern.match):
             continue
         rest = [line[_end(pattern.match(line)) :] for line in lines]
         known_behind = sum(map(_is_kernel_record, rest))

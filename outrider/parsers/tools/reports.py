@@ -117,7 +117,7 @@ def reader_of(head: str) -> Reader | None:
         return _read_xml
     if "NVSMI LOG" in head and (title := _QUERY.match(head)):
         rest = head[title.end() :].split("\n")[:-1]
-        return _read_whole_query if all(map(_is_of_query, rest)) else None
+        return _read_whole_query if all(map(_is_query_line, rest)) else None
     if ' Diagnostic"' in head and _DCGM.match(head):
         return _read_dcgm
     for line in head.split("\n", _LINES_BEFORE_MAX)[:_LINES_BEFORE_MAX]:
@@ -132,7 +132,7 @@ def reader_of(head: str) -> Reader | None:
     return _refuse_inventory if _is_inventory(head) else None
 
 
-def _is_of_query(line: str) -> bool:
+def _is_query_line(line: str) -> bool:
     return bool(QUERY_LINE.match(line) or _BETWEEN_QUERIES.fullmatch(line.rstrip()))
 
 
@@ -277,7 +277,7 @@ def _read_whole_query(text: str) -> Iterator[Field]:
     yield from read_query(text)
     start = text.index("NVSMI LOG")
     for number, line in enumerate(text[start:].split("\n")[1:], text.count("\n", 0, start) + 2):
-        if not (_is_of_query(line) or _AFTER_REPORT.fullmatch(line.strip())):
+        if not (_is_query_line(line) or _AFTER_REPORT.fullmatch(line.strip())):
             raise ReportError(_NO_PART.format(number, line.strip()[:200]))
     # Only a report without `-d` has the BIOS's version, and it ends each GPU with its processes.
     for report in text.split("NVSMI LOG"):

@@ -18,7 +18,9 @@ _CARD: Final = re.compile(r"card(\d{1,3})")
 _FRAME: Final = re.compile(
     r"=.*=|(?:GPU|Device) .*Temp .*|(?:Name )?\(.*\)|AMD (?:Instinct|Radeon) .*|Driver version: .*"
 )
-_OF_ERRORS: Final = re.compile(r"(?i)error|correctable|replay count|pages info|page address|unable")
+_ERROR_WORDS: Final = re.compile(
+    r"(?i)error|correctable|replay count|pages info|page address|unable"
+)
 
 
 class Reading(NamedTuple):
@@ -38,7 +40,7 @@ class Reading(NamedTuple):
     @property
     def is_doubtful(self) -> bool:
         """Whether it reports errors."""
-        return bool(_OF_ERRORS.search(self.name)) and self.value.partition(" ")[0] != "0"
+        return bool(_ERROR_WORDS.search(self.name)) and self.value.partition(" ")[0] != "0"
 
 
 def read_rocm_smi(text: str) -> tuple[list[Reading], set[int]]:
@@ -81,12 +83,12 @@ def _from_json(text: str) -> tuple[list[Reading], set[int]]:
         return [], set()
     own = range(text.count("\n", 0, start) + 1, text.count("\n", 0, end) + 2)
     readings = [
-        reading for name, values in cards.items() for reading in _of_card(name, values, text)
+        reading for name, values in cards.items() for reading in _card_readings(name, values, text)
     ]
     return readings, set(own)
 
 
-def _of_card(key: str, values: object, text: str) -> Iterator[Reading]:
+def _card_readings(key: str, values: object, text: str) -> Iterator[Reading]:
     if not ((card := _CARD.fullmatch(key)) and isinstance(values, dict)):
         return
     start = text.find(f'"{key}"')

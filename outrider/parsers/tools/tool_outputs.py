@@ -190,7 +190,7 @@ def read_tools(text: str) -> Iterator[Field]:
             gpu=gpu_reading.gpu,
         )
     rows = text.split("\n")
-    caveat = _doubt_of_amd(of_amd)
+    caveat = _why_amd_not_healthy(of_amd)
     if "dcgmi diag" in names and not re.search(r"\+-+\+-+\+", text[text.rfind("Pass") :]):
         caveat = "has a table of dcgmi diag that is cut off, or has no test that passed"
     for number, line in _lines(text):
@@ -210,7 +210,7 @@ def read_tools(text: str) -> Iterator[Field]:
         raise ReportError(caveat)
 
 
-def _doubt_of_amd(readings: list[Reading]) -> str | None:
+def _why_amd_not_healthy(readings: list[Reading]) -> str | None:
     """Return why the values of rocm-smi do not show healthy GPUs; None if they do."""
     if odd := next((reading for reading in readings if reading.is_doubtful), None):
         message = f"{odd.name}: {odd.value}"[:_LINE_CHARS_MAX]

@@ -60,10 +60,10 @@ _SECONDARY_TEXTS: Final = (
     "died with <Signals.SIG",
 )
 #: Errors of `conda activate`, after which a batch script goes on.
-_OF_CONDA: Final = ("CondaError", "CommandNotFoundError")
+_CONDA_ERRORS: Final = ("CondaError", "CommandNotFoundError")
 #: Types and texts of a program's own mistakes, even if they have words of the two lists above.
-_OWN_TYPES: Final = ("AttributeError", "TypeError", "ValueError", "ImportError", "NameError")
-_OWN_TEXT: Final = re.compile(
+_USER_ERROR_TYPES: Final = ("AttributeError", "TypeError", "ValueError", "ImportError", "NameError")
+_USER_ERROR_TEXT: Final = re.compile(
     r"not (?:been )?initialized|group twice|(?:not|only) support|invalid (?:usage|argument)"
     r"|Ran out of input|Compressed file|Command '(?!.*python).*non-zero"
     r"|Caught EOFError in DataLoader|not registered, please create|backend constrained"
@@ -76,12 +76,12 @@ _DATA_TEXT: Final = re.compile(
     re.IGNORECASE,
 )
 #: Begins a pattern. Network libraries use the same error numbers as file systems.
-_NOT_OF_NETWORK: Final = (
+_NOT_NETWORK_ERROR: Final = (
     r"^(?!.*\b(?:prov_errno|NET/(?:OFI|IB)|[Ll]ibfabric(?::\d| error:)|EFA internal error:"
     r"|(?<![/.-])(?:fi|ibv|rdma|uc[pt])_\w{1,40}(?:\(| failed))).*?"
 )
 _STORAGE_TEXT: Final = re.compile(
-    _NOT_OF_NETWORK
+    _NOT_NETWORK_ERROR
     + r"(?P<errno>No space left on device|Disk quota exceeded|Stale (?:NFS )?file handle"
     r"|Input/output error|Transport endpoint is not connected|Remote I/O error"
     r"|Read-only file system|Cannot send after transport endpoint shutdown"
@@ -112,7 +112,7 @@ def _classify_exception(groups: Groups) -> Groups | None:
     if repeated := REPEATED_TYPE.fullmatch(name):
         name = repeated["type"]
         message = groups["message"] = message.lstrip(": ")
-    if name.endswith("Warning") or name in _OF_CONDA or "the metrics agent" in message:
+    if name.endswith("Warning") or name in _CONDA_ERRORS or "the metrics agent" in message:
         return None
     if name == "KeyboardInterrupt" or "`Termination signal`" in message:  # Paddle's SIGTERM
         kind = "user"
@@ -136,7 +136,7 @@ def _classify_exception(groups: Groups) -> Groups | None:
 
 def _is_secondary(name: str, message: str) -> bool:
     """Return whether an exception only reports that another process failed."""
-    if name in _OWN_TYPES or _OWN_TEXT.search(message):
+    if name in _USER_ERROR_TYPES or _USER_ERROR_TEXT.search(message):
         return False
     return name in _SECONDARY_TYPES or any(text in message for text in _SECONDARY_TEXTS)
 
@@ -428,7 +428,7 @@ _STORAGE: Final[Gates] = (
                 "storage_error",
                 word,
                 # A limit of namespaces, and a command that a disk lacks, have the same errno.
-                _NOT_OF_NETWORK
+                _NOT_NETWORK_ERROR
                 + r"(?<!namespace: )(?<!identify\) failed: )(?P<errno>"
                 + {"file handle": r"Stale (?:NFS )?file handle"}.get(word, re.escape(word))
                 + r")",

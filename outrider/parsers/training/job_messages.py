@@ -22,7 +22,7 @@ _KINDS: Final[dict[MessageRole, str]] = {
     "harmless": "harmless",
 }
 #: Reports about the machine, which the rules for machines judge.
-_OF_THE_MACHINE: Final = frozenset(
+_MACHINE_REPORTS: Final = frozenset(
     {"gpu_report", "host_report", "switch_report", "xid_report", "carrier_report"}
 )
 #: Forms whose fields say more than that the line is a cause.
@@ -40,7 +40,7 @@ def with_entry(
         record: what a parser has read of the line.
         above: returns the lines shortly above it.
     """
-    if record is not None and record.kind in _OF_THE_MACHINE:
+    if record is not None and record.kind in _MACHINE_REPORTS:
         return record
     found = _find(record, line, book, above)
     if found is not None and (stripped := without_mentions(visible_text(line))) != line:

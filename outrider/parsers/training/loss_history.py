@@ -33,7 +33,7 @@ _LOSSES: Final = (
     "loss",
 )
 #: Words that do not make a loss one part of several.
-_OF_THE_WHOLE: Final = re.compile(
+_TOTAL_LOSS_WORDS: Final = re.compile(
     r".*\btotal loss"
     r"|(?:(?:train(?:ing)?|loss(?:es)?|total|avg|average|mean|step|batch|iter|epoch)\b ?)+"
 )
@@ -112,7 +112,7 @@ def _first_rows(lines: list[str]) -> list[str]:
     return lines[:2] if _begins_table(lines[:2]) else lines[:3]
 
 
-def _is_of_units(row: list[str], header: list[str]) -> bool:
+def _is_units_row(row: list[str], header: list[str]) -> bool:
     return len(row) == len(header) and all(_number(cell) is None for cell in row)
 
 
@@ -120,7 +120,7 @@ def _begins_table(lines: list[str]) -> bool:
     try:
         header, *rows = csv.reader(lines, delimiter=_delimiter(lines[0]))
         step, runs = _read_header(header)
-        rows = rows[1:] if len(rows) > 1 and _is_of_units(rows[0], header) else rows
+        rows = rows[1:] if len(rows) > 1 and _is_units_row(rows[0], header) else rows
         return bool(runs) and all(row == header or _number(row[step]) is not None for row in rows)
     except (csv.Error, ValueError, IndexError):
         return False
@@ -181,7 +181,7 @@ def _from_table(text: str, file: str) -> dict[str, list[Point]]:
     }
     runs: dict[str, list[Point]] = {}
     for count, row in enumerate(rows):
-        if row == header or (count == 0 and _is_of_units(row, header)):  # a resume repeats it
+        if row == header or (count == 0 and _is_units_row(row, header)):  # a resume repeats it
             continue
         row.extend([""] * (len(header) - len(row)))
         for name, indices in columns.items():
@@ -271,7 +271,7 @@ def _from_events(content: bytes) -> list[Point]:
 def _loss_among(names: Collection[str]) -> str | None:
     """Return the name of the training loss: a usual one, or the only one that may be it."""
     losses = [name for name in names if "loss" in name.split() and not _NOT_TRAINING.search(name)]
-    whole = next(filter(_OF_THE_WHOLE.fullmatch, losses), None)
+    whole = next(filter(_TOTAL_LOSS_WORDS.fullmatch, losses), None)
     return _first(_LOSSES, names) or (losses[0] if len(losses) == 1 else whole)
 
 

@@ -14,21 +14,25 @@ _ROLE: Final = (
     r"|generator|discriminator|disc|gan|adversarial)"
 )
 #: `loss value` and `loss_value` are any loss.
-_MOVING: Final = re.compile(
+_MOVING_TARGET_LOSS: Final = re.compile(
     rf"(?<![a-z0-9])(?:{_ROLE}[_ /-]?loss|[dgq][_ -]loss|loss(?:es)?/{_ROLE}"
     rf"|loss_(?!value)(?:{_ROLE}|[dg]))['\"]?[ :=]{{1,8}}['\"]?-?\d"
 )
 #: An agent's line has both. GRPO reports a reward too, but a loss that explodes with its KL term.
-_OF_AN_AGENT: Final = (re.compile(r"episode|epsilon"), re.compile(r"reward|return"))
+_RL_AGENT_WORDS: Final = (re.compile(r"episode|epsilon"), re.compile(r"reward|return"))
 #: Losses with a fixed target, whatever else their line reports.
-_FIXED: Final = re.compile(r"(?<![a-z])(?:lm|mlm|ce|nll|sft|mel|l1|rec(?:on\w{0,9})?)[_ /]$")
+_FIXED_TARGET_LOSS: Final = re.compile(
+    r"(?<![a-z])(?:lm|mlm|ce|nll|sft|mel|l1|rec(?:on\w{0,9})?)[_ /]$"
+)
 _SAME_DIGITS: Final = bytes.maketrans(b"123456789", b"000000000")
 
 
 @lru_cache(maxsize=256)
 def _names_moving_target(form: bytes) -> bool:
     text = form.decode()
-    return _MOVING.search(text) is not None or all(pattern.search(text) for pattern in _OF_AN_AGENT)
+    return _MOVING_TARGET_LOSS.search(text) is not None or all(
+        pattern.search(text) for pattern in _RL_AGENT_WORDS
+    )
 
 
 def has_moving_target(low: str, before_loss: str) -> bool:
@@ -39,7 +43,7 @@ def has_moving_target(low: str, before_loss: str) -> bool:
         before_loss: its part before the word `loss` of the loss that is judged.
     """
     form = low.encode(errors="replace").translate(_SAME_DIGITS)
-    return _names_moving_target(form) and _FIXED.search(before_loss) is None
+    return _names_moving_target(form) and _FIXED_TARGET_LOSS.search(before_loss) is None
 
 
 def is_among_moving_targets(loss: str, names: Iterable[str]) -> bool:

@@ -78,19 +78,19 @@ def _with_whole_messages(block: bytes, records: Records, year: int, book: Messag
     for index in indices:
         offset, record = records[index]
         if _is_bare(record):
-            at, message = _next_words(lines, offset, record.rank)
+            at, message = _next_text_line(lines, offset, record.rank)
             heading = record.text.rstrip().removesuffix(":")
             whole = parse_line(f"{heading}: {message}", year, book) if message else None
             if at not in known and whole and whole.entry and whole.entry.role == "cause":
                 record = whole
         if _is_vague(record) and continued < _CONTINUED_MAX:
             continued += 1
-            record = _read_on(record, offset, lines, known, year, book)
+            record = _with_continuation(record, offset, lines, known, year, book)
         joined[index] = (offset, record)
     return joined
 
 
-def _read_on(
+def _with_continuation(
     record: Record, offset: int, lines: list[str], known: set[int], year: int, book: MessageBook
 ) -> Record:
     """Return an exception with as many further lines as give it an entry of its own, or as it is.
@@ -102,7 +102,7 @@ def _read_on(
     if text.endswith(_GRAPH_HEADING):
         return _with_reason_of_graph(record, lines[at : at + LINES_MAX], year, book)
     for _ in range(_MESSAGE_LINES_MAX if text.endswith(_HEADING_ENDS) else _WRAPPED_LINES_MAX):
-        at, message = _next_words(lines, at, record.rank)
+        at, message = _next_text_line(lines, at, record.rank)
         if not message or at in known or _NO_MESSAGE.search(message):
             break
         text = f"{text} {as_printed(message)}"
@@ -142,7 +142,7 @@ def _is_bare(record: Record) -> bool:
     return is_open and not (record.details.message or "").strip()
 
 
-def _next_words(lines: list[str], offset: int, rank: int | None) -> tuple[int, str]:
+def _next_text_line(lines: list[str], offset: int, rank: int | None) -> tuple[int, str]:
     """Return the next line of a rank that has words, without its tag; empty: there is none."""
     for at in range(offset + 1, min(offset + 1 + _MESSAGE_LINES_MAX, len(lines))):
         line = visible_text(lines[at][:LINE_CHARS_MAX])

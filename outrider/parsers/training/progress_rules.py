@@ -82,8 +82,8 @@ _EVAL: Final = re.compile(
     r"|\b(?:testing|validating|evaluating)\b(?!.*train)|\bdev loss"
 )
 #: Words before a loss that is of earlier steps, and before one that is only a term of the whole.
-_OF_EARLIER_STEPS: Final = ("best ", "lowest ", " min ", "minimum ", "previous ")
-_OF_A_TERM: Final = re.compile(
+_EARLIER_LOSS_WORDS: Final = ("best ", "lowest ", " min ", "minimum ", "previous ")
+_LOSS_TERM_WORDS: Final = re.compile(
     r"(?<![a-z])(?:reg|regulari[sz]ation|kld?|aux|auxiliary|penalty|sparsity|commit(?:ment)?|vq"
     r"|codebook|entropy(?<!cross.entropy)|balanc(?:e|ing)|decay|z) $"
 )
@@ -98,7 +98,7 @@ _ROUNDED_RATE: Final = re.compile(r"(?:lr|rate)" + _SEP + r"0\.0{2,5}(?![\de])",
 #: Only the head of a line is searched for its prefix: a search through the whole line would cost as
 #: much as all the other work.
 STEP_HEAD_CHARS: Final = 64
-_OF_A_PREFIX: Final = re.compile(r"ank|:\d+:\d")
+_PREFIX_HINT: Final = re.compile(r"ank|:\d+:\d")
 #: A step that has lost its newline must not hide an exception behind it.
 _EXCEPTION: Final = re.compile(r"\wError: [^\d\s]")
 #: Occurrences of a keyword that are tried in one line.
@@ -146,16 +146,16 @@ def _loss(low: str) -> re.Match[str] | None:
         if (
             (match := _AFTER_LOSS.match(low, at + 4))
             and (at == 0 or low[at - 1] in "|{,('\"" or _LOSS_BEFORE.search(low, start, at))
-            and not low.endswith(_OF_EARLIER_STEPS, 0, at)
+            and not low.endswith(_EARLIER_LOSS_WORDS, 0, at)
         ):
-            if not _OF_A_TERM.search(low, start, at):
+            if not _LOSS_TERM_WORDS.search(low, start, at):
                 return match
             term = term or match
         at = low.find("loss", at + 1)
     return term
 
 
-class _Figure(NamedTuple):
+class _MetricSpan(NamedTuple):
     """Where a line has a figure."""
 
     name: str
@@ -182,13 +182,13 @@ _ABSENT: Final = (None,)
 
 
 @dataclass(frozen=True, slots=True)
-class _Figures:
+class _StepMetrics:
     """All figures of a line; of what step, and in which unit the step's duration is.
 
     `may_have_prefix`: the line has something that may be a rank's tag or a time stamp.
     """
 
-    places: tuple[_Figure, ...]
+    places: tuple[_MetricSpan, ...]
     is_evaluation: bool
     is_in_milliseconds: bool
     is_bare_count: bool
@@ -206,7 +206,7 @@ def parse_step(line: str, year: int) -> Record | None:
         return None
     line = visible_text(line)
     low = line.lower()
-    found = _figures(low)
+    found = _find_metrics(low)
     if found is None:
         return None
     values = {field.name: low[field.start : field.end] for field in found.places}
@@ -235,7 +235,7 @@ def parse_unnamed_loss(line: str) -> Record | None:
     return Record(kind="step", text=line, step=step)
 
 
-def _figures(low: str) -> _Figures | None:
+def _find_metrics(low: str) -> _StepMetrics | None:
     """Return the figures of a step line in lower case; None: it has no step.
 
     Which characters they are depends on the line without its digits alone, as long as no number
@@ -257,26 +257,28 @@ def _figures(low: str) -> _Figures | None:
         step = _COUNT.match(low, 0, loss.start())
     if step is None and not (loss and _is_in_metrics(low, loss.start())):
         return None
-    found: dict[str, _Figure] = {}
+    found: dict[str, _MetricSpan] = {}
     if step:
-        found["step"] = _Figure("step", *step.span("v"))
+        found["step"] = _MetricSpan("step", *step.span("v"))
         if step["total"]:
-            found["total"] = _Figure("total", *step.span("total"))
+            found["total"] = _MetricSpan("total", *step.span("total"))
     stage = _first(low, STAGE_WORDS, _AFTER_STAGE, whole=True)
     for key, match in (("loss", loss), ("grad_norm", grad), ("step_s", seconds), ("stage", stage)):
         if match:
-            found[key] = _Figure(key, *match.span("v"))
+            found[key] = _MetricSpan(key, *match.span("v"))
     for key, word in _FIELDS:
         if key not in found and (match := _after(low, word, _AFTER)):
-            found[key] = _Figure(key, *match.span("v"))
+            found[key] = _MetricSpan(key, *match.span("v"))
     is_evaluation = loss is not None and ("val" in low or "test" in low or "dev " in low)
     is_evaluation = is_evaluation and loss is not None and bool(_EVAL.search(low, 0, loss.end()))
     in_milliseconds = seconds is not None and "ms" in (seconds["unit"], seconds["unit2"])
     is_bare_count = step is not None and step.re is _COUNT
-    may_have_prefix = _OF_A_PREFIX.search(low) is not None
+    may_have_prefix = _PREFIX_HINT.search(low) is not None
     fields = tuple(found.values())
     moves = loss is not None and has_moving_target(low, low[: loss.start()].removesuffix("loss"))
-    return _Figures(fields, is_evaluation, in_milliseconds, is_bare_count, may_have_prefix, moves)
+    return _StepMetrics(
+        fields, is_evaluation, in_milliseconds, is_bare_count, may_have_prefix, moves
+    )
 
 
 def _is_in_metrics(low: str, at: int) -> bool:
@@ -285,7 +287,7 @@ def _is_in_metrics(low: str, at: int) -> bool:
     return is_inside and ("learning_rate" in low or "epoch" in low or "grad_norm" in low)
 
 
-def _step_record(line: str, values: _Values, year: int, form: _Figures) -> Record:
+def _step_record(line: str, values: _Values, year: int, form: _StepMetrics) -> Record:
     number, total, loss, norm, rate, scale, skipped, nans, seconds, stage = values
     metrics = StepPayload()
     if loss is not None:
@@ -376,7 +378,7 @@ class StepParser:
 
     def __init__(self) -> None:
         #: Pattern of a form, what puts its numbers (and None) in order, and its other traits.
-        self._forms: list[tuple[re.Pattern[str], Callable[[_Values], _Values], _Figures]] = []
+        self._forms: list[tuple[re.Pattern[str], Callable[[_Values], _Values], _StepMetrics]] = []
         self._seen: set[str] = set()
 
     def parse(self, line: str, year: int) -> Record | None:
@@ -402,7 +404,7 @@ class StepParser:
             return
         if not line.isascii() or "\x1b" in line or "\r" in line or "\n" in line:
             return
-        found = _figures(line.lower())
+        found = _find_metrics(line.lower())
         assert found is not None
         fields = sorted(found.places, key=lambda field: field.start)
         parts = []
@@ -434,7 +436,7 @@ def _any_digits(text: str, most: int) -> str:
     return f"[0-9]{{1,{most}}}+".join(map(re.escape, _DIGITS.split(text)))
 
 
-_WHO: Final = (
+_RANK_AND_NODE: Final = (
     r"(?:Rank (?P<rank>\d{1,7}), node (?P<node>[\w.-]{1,120}), device (?P<gpu>\d{1,3}), )?"
     r"(?:iteration #(?P<step>\d{1,12}): )?"
 )
@@ -457,25 +459,25 @@ RERUN_GATES: Final[Gates] = (
         rule(
             "rerun",
             "First rerun",
-            _WHO + r"First rerun: unexpected result is not reproducible" + _RESULTS,
+            _RANK_AND_NODE + r"First rerun: unexpected result is not reproducible" + _RESULTS,
             convert=_with_verdict("transient"),
         ),
         rule(
             "rerun",
             "First rerun",
-            _WHO + r"First rerun: unexpected result is reproducible" + _RESULTS,
+            _RANK_AND_NODE + r"First rerun: unexpected result is reproducible" + _RESULTS,
             convert=_with_verdict("repeats_here"),
         ),
         rule(
             "rerun",
             "Second rerun",
-            _WHO + r"Second rerun: unexpected result is not reproducible" + _RESULTS,
+            _RANK_AND_NODE + r"Second rerun: unexpected result is not reproducible" + _RESULTS,
             convert=_with_verdict("persistent"),
         ),
         rule(
             "rerun",
             "Second rerun",
-            _WHO + r"Second rerun: unexpected result is reproducible" + _RESULTS,
+            _RANK_AND_NODE + r"Second rerun: unexpected result is reproducible" + _RESULTS,
             convert=_with_verdict("correct"),
         ),
     ),
@@ -484,13 +486,13 @@ RERUN_GATES: Final[Gates] = (
         rule(
             "rerun",
             "transient error",
-            _WHO + r"Possible transient error",
+            _RANK_AND_NODE + r"Possible transient error",
             convert=_with_verdict("transient"),
         ),
         rule(
             "rerun",
             "persistent error",
-            _WHO + r"Possible persistent error",
+            _RANK_AND_NODE + r"Possible persistent error",
             convert=_with_verdict("persistent"),
         ),
     ),
@@ -499,7 +501,7 @@ RERUN_GATES: Final[Gates] = (
         rule(
             "rerun",
             "Correct result",
-            _WHO + r"Correct result \(but possible [Aa]pplication error",
+            _RANK_AND_NODE + r"Correct result \(but possible [Aa]pplication error",
             convert=_with_verdict("correct"),
         ),
     ),
@@ -508,7 +510,7 @@ RERUN_GATES: Final[Gates] = (
         rule(
             "rerun",
             "different GPU",
-            _WHO + r"Need to rerun on a different GPU",
+            _RANK_AND_NODE + r"Need to rerun on a different GPU",
             convert=_with_verdict("repeats_here"),
         ),
     ),
@@ -536,7 +538,7 @@ _LOSS_IN_WORDS: Final = (
 )
 
 #: A check that finds no NaN, or the cleaning of a table, in a line without a NaN as a value.
-_NO_NAN_MET: Final = (
+_NO_NAN_FOUND: Final = (
     r"^(?!.*(?:error: |(?:[:=]| is|loss) *nan\b)).{0,200}?(?:\b(?:no|zero|without|found 0) nan"
     r"|\bnans?\b(?:(?!step|iter|epoch|batch|rank)[^:=]){0,60}[:=?]"
     r" *(?:0|false|no|none)\b(?!\.\d)(?<!cuda:0)(?: found)?\W*$"
@@ -544,7 +546,7 @@ _NO_NAN_MET: Final = (
     r"|\bnans? values\b.{0,40}\b(?:columns?|confusion matrix))"
 )
 #: The hash of a file or a commit says nothing about a GPU's arithmetic.
-_OF_NO_FILE: Final = r"^(?!.*(?:download|\bfiles?\b|\bgit\b|commit|cache|https?:|package)).*?"
+_NOT_FILE_HASH: Final = r"^(?!.*(?:download|\bfiles?\b|\bgit\b|commit|cache|https?:|package)).*?"
 
 NAN_GATES: Final[Gates] = (
     gate(
@@ -573,7 +575,7 @@ NAN_GATES: Final[Gates] = (
                 "nan_text",
                 word,
                 # The first alternative takes source code and checks of data, which are dropped.
-                rf"(?P<source>^.{{0,40}}  (?:raise|assert|if) |{_NO_NAN_MET})|"
+                rf"(?P<source>^.{{0,40}}  (?:raise|assert|if) |{_NO_NAN_FOUND})|"
                 r"(?:\brank[ :=]?(?P<rank>\d{1,7})\b.{0,80}?)?(?:loss|grad\w{0,6}|norm"
                 r"|weights?|logits|activations?|output|param\w{0,6}|batch|input|sample|tensor)"
                 r"\b[^|\n]{0,60}?\b(?:is|are|became|becomes|was|contains?|has|have|=|:|of|went"
@@ -616,7 +618,7 @@ NAN_GATES: Final[Gates] = (
             rule(
                 "replica_mismatch",
                 word,
-                _OF_NO_FILE
+                _NOT_FILE_HASH
                 + r"(?:(?:weight|param\w{0,6}|gradient|replica|result|determinism|output)"
                 r"[\w ]{0,40} )?(?:hash\w{0,3}|checksums?|digests?|check)\b.{0,80}?"
                 r"(?:mismatch|do(?:es)? not match|don't match|differs?|failed)"
@@ -702,19 +704,24 @@ _RESULT: Final = (
     r"|mae|reward|recall|ndcg))(?:[_@/(][\w)]{1,12})?['\"]?[ \t:=\[(]{1,8}-?\d{1,9}\.\d"
 )
 #: Settings name epochs and losses too, and a line with a NaN or a failure shows no progress.
-_NO_TROUBLE: Final = r"^(?!.*(?:namespace\(|\b(?:nan|inf|fail\w{0,3}|error|exception)\b))"
-_EPOCH_LINE: Final = _NO_TROUBLE + r"(?!.*%\|).*?(?<![a-z_])ep(?:och)?\W{1,4}\d.{0,200}?" + _RESULT
+_NOT_SETTINGS_OR_FAILURE: Final = (
+    r"^(?!.*(?:namespace\(|\b(?:nan|inf|fail\w{0,3}|error|exception)\b))"
+)
+_EPOCH_LINE: Final = (
+    _NOT_SETTINGS_OR_FAILURE + r"(?!.*%\|).*?(?<![a-z_])ep(?:och)?\W{1,4}\d.{0,200}?" + _RESULT
+)
 _LOSS_LINE: Final = (
-    _NO_TROUBLE
+    _NOT_SETTINGS_OR_FAILURE
     + r"(?!.*(?<!100)%\|).*?(?<![a-z])loss"
     + rf"(?:['\"]? ?[:=]|{_LOSS_IN_WORDS}) {{0,8}}(?:tensor\()?-?\d{{1,9}}\.\d{{2}}"
 )
 #: A loss under any name, with more digits than a setting has: `g_loss_avg=0.1853`, `loss 0.1853`.
 _ANY_LOSS_LINE: Final = (
-    _NO_TROUBLE + r"(?!.*%\|).*?loss[\w/]{0,24}['\"]?[ \t:=\[(]{1,8}-?\d{1,9}\.0{0,9}[1-9]\d{3}"
+    _NOT_SETTINGS_OR_FAILURE
+    + r"(?!.*%\|).*?loss[\w/]{0,24}['\"]?[ \t:=\[(]{1,8}-?\d{1,9}\.0{0,9}[1-9]\d{3}"
 )
 _TEST_LINE: Final = (
-    _NO_TROUBLE
+    _NOT_SETTINGS_OR_FAILURE
     + r".*?\b(?:test|val(?:id(?:ation)?)?|final)[ _]"
     + r"(?:(?:instance|class|overall|mean|avg|average|balanced|set|top-?\d)[ _])?"
     + _RESULT

@@ -16,7 +16,7 @@ MarkKind = Literal["start", "exit", "rule", "traceback", "error", "job_id"]
 
 _LINE_BYTES_MAX: Final = 600
 #: Literal, kind, and a pattern whose group is the process or job that the line is about.
-_MARKS: Final[tuple[tuple[bytes, MarkKind, bytes], ...]] = (
+_MARKERS: Final[tuple[tuple[bytes, MarkKind, bytes], ...]] = (
     (b"Setting OMP_NUM_THREADS environment variable", "start", b""),
     (b"Starting elastic_operator", "start", b""),
     (b"will restart worker group", "start", b""),
@@ -51,7 +51,7 @@ def find_marks(block: bytes, first_line: int) -> list[Mark]:
     """Return the marks in a block of whole lines, in their order."""
     matches = sorted(
         (start, kind, b"".join(match.groups()), line)
-        for literal, kind, pattern in _MARKS
+        for literal, kind, pattern in _MARKERS
         for start, line in _lines_with(literal, block)
         if (match := re.search(pattern, line))
     )

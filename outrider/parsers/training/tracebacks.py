@@ -48,9 +48,9 @@ _EXCERPT_FRAMES: Final = (
     re.compile(r"^(?P<path>Cell In ?\[\d{1,7}\]), line (?P<line>\d{1,7})(?P<function>)"),
 )
 #: The line of an excerpt that was running.
-_MARKED: Final = re.compile(r"(?:^-{1,6}>|❱) {1,4}(?P<line>\d{1,7})[ │]+(?P<code>[^│]+)")
+_CURRENT_LINE: Final = re.compile(r"(?:^-{1,6}>|❱) {1,4}(?P<line>\d{1,7})[ │]+(?P<code>[^│]+)")
 #: A block without any of these texts has no traceback.
-_SIGNS: Final = (
+_TRACEBACK_MARKERS: Final = (
     *("Traceback (most", 'File "', "File \u201c"),
     *("Cell In", "<ipython-input", "---> ", "\u2771"),
 )
@@ -66,7 +66,7 @@ _ANY_NAME: Final = re.compile(r"(?P<type>[A-Za-z_]\w{0,60})(?:: (?P<message>.{0,
 _EXCEPTION_IN_LINE: Final = re.compile(
     r"(?<!raise )(?<!except )\b(?P<type>[A-Z]\w{0,60}(?:Error|Exception))(?::|$)(?P<message>)"
 )
-_OF_LIBRARY: Final = re.compile(r"-packages/|/[Ll]ib/python\d|^<(?!ipython)")
+_LIBRARY_PATH: Final = re.compile(r"-packages/|/[Ll]ib/python\d|^<(?!ipython)")
 _PACKAGE: Final = re.compile(r"-packages/(?:[^/]+\.egg/)?(\w+)")
 _RANK_PREFIX: Final = re.compile(r"\[rank\d{1,7}\]: (?=  )")
 _origin_of_prefix: Final = lru_cache(maxsize=1024)(origin)
@@ -84,7 +84,7 @@ class TracebackFrame(NamedTuple):
     @property
     def is_own(self) -> bool:
         """Whether it is in the program's code, not in an installed package or in Python's."""
-        return _OF_LIBRARY.search(self.path) is None
+        return _LIBRARY_PATH.search(self.path) is None
 
     @property
     def package(self) -> str:
@@ -145,12 +145,12 @@ def parse_tracebacks(block: bytes, outline: bytes, before: bytes = b"") -> list[
         before: the block before it, in which a traceback may begin at a negative line.
     """
     above = before.rsplit(b"\n", LINES_MAX + 1)[-LINES_MAX - 1 : -1]
-    markers = (*_SIGNS, *_HANDLED_HEADINGS)
+    markers = (*_TRACEBACK_MARKERS, *_HANDLED_HEADINGS)
     searched = b"\n".join([*above[-_EXCERPT_LINES_MAX:], outline])
     if not any(marker.encode() in searched for marker in markers):
         return []
     headings = (*_HANDLED_HEADINGS, _THREAD_HEADING, *libraries().handled_tracebacks.headings)
-    opener = re.compile("|".join(map(re.escape, (*_SIGNS, *headings, ".py"))))
+    opener = re.compile("|".join(map(re.escape, (*_TRACEBACK_MARKERS, *headings, ".py"))))
     lines = b"\n".join([*above, block]).decode("utf-8", "replace").split("\n")
     readers: list[_Reader] = []
     by_process: dict[tuple[int | None, ...], _Reader] = {}
@@ -267,7 +267,7 @@ class _Reader:
         if not raised.frames:
             return False
         frame = raised.frames[-1]
-        if self._has_excerpts and (marked := _MARKED.search(line)):
+        if self._has_excerpts and (marked := _CURRENT_LINE.search(line)):
             raised.frames[-1] = frame._replace(line=marked["line"], code=_shorten(marked["code"]))
         elif not self._has_excerpts and len(raised.lines) == 1 and self._is_code(text):
             raised.frames[-1] = frame._replace(code=_shorten(text))
@@ -328,13 +328,13 @@ class _Reader:
         has_side_thread = any(map(text.__contains__, known.side_threads))
         if chain_count <= 1:
             return origins > 0 or (has_side_thread and _THREAD_HEADING in text)
-        if has_side_thread and all(map(_is_of_logger, frames)):
+        if has_side_thread and all(map(_is_logger_frame, frames)):
             origins += text.count(_THREAD_HEADING)
         is_main = any(_MAIN_THREAD.search(f"{frame.path}:{frame.function}") for frame in frames)
         return origins >= chain_count and not is_main
 
 
-def _is_of_logger(frame: TracebackFrame) -> bool:
+def _is_logger_frame(frame: TracebackFrame) -> bool:
     """Return whether a frame is a logger's, or of the standard library."""
     location = f"{frame.path} in {frame.function}"
     is_standard = not (frame.is_own or frame.package)

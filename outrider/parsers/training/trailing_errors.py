@@ -30,7 +30,7 @@ LINES_AFTER_MAX: Final = 10
 LINES_AFTER_FAILURE_MAX: Final = 60
 _LINES_READ: Final = LINES_AFTER_MAX + LINES_AFTER_FAILURE_MAX + 1
 #: A literal of this length does not occur in a line by chance.
-_TELLING_CHARS_MIN: Final = 24
+_DISTINCTIVE_CHARS_MIN: Final = 24
 #: Records of a run's regular end, and of what Python prints when it exits.
 OF_THE_END: Final = ("finished", "done", "ignored_traceback", "ignored_exception")
 _PROGRESS: Final = ("step", "progress", *OF_THE_END)
@@ -54,7 +54,7 @@ _FAILED: Final = re.compile(
     r"|sending nmi|\billegal\b|\bcorrupt|(?:^e\d{4} [\d:. ]{8,30}|: e )[\w/.-]{1,200}\.cc:\d+\] "
 )
 _INABILITY: Final = re.compile(r"\b(?:could not|unable to|cannot)\b")
-_OF_RESULTS: Final = re.compile(r"sav(?:e|ing)|writ(?:e|ing)|upload|checkpoint|ckpt|snapshot")
+_SAVE_WORDS: Final = re.compile(r"sav(?:e|ing)|writ(?:e|ing)|upload|checkpoint|ckpt|snapshot")
 #: An exception of any name, as Python prints it: `filelock._error.Timeout: `.
 _WITH_MODULE: Final = re.compile(r"(?:\[\w{1,20}\]: )?(?:[a-z_]\w{0,60}\.){1,6}[A-Z]\w{1,60}: ")
 #: An exception's type after other words or as `repr` prints it, and a root error of TensorFlow.
@@ -79,19 +79,19 @@ _HARMLESS: Final = re.compile(
 
 def says_fatal(line: str) -> bool:
     """Return whether a line says that a process has ended."""
-    return _FATAL.search(_said(line)) is not None
+    return _FATAL.search(_normalized(line)) is not None
 
 
 def says_failure(line: str) -> bool:
     """Return whether a line has the words of a failure, and none that excuse them."""
-    message = _said(line)
+    message = _normalized(line)
     return bool(_FATAL.search(message) or _FAILED.search(message)) and not _HARMLESS.search(message)
 
 
 def is_only_a_notice(line: str) -> bool:
     """Return whether a line says no more than that something other than a save was not possible."""
-    rest = _INABILITY.sub("", _said(line))
-    return not (_FATAL.search(rest) or _FAILED.search(rest) or _OF_RESULTS.search(rest))
+    rest = _INABILITY.sub("", _normalized(line))
+    return not (_FATAL.search(rest) or _FAILED.search(rest) or _SAVE_WORDS.search(rest))
 
 
 def is_own_failure(line: str) -> bool:
@@ -100,7 +100,7 @@ def is_own_failure(line: str) -> bool:
     return says_failure(line) and not (line.endswith(".py FAILED") or fatal_signal(line))
 
 
-def _said(line: str) -> str:
+def _normalized(line: str) -> str:
     return without_mentions(line[:LINE_CHARS_MAX]).lower()
 
 
@@ -150,7 +150,7 @@ def _is_whole_message(line: str, entry: Message) -> bool:
     known = [text for text in entry.literals if text in line]
     if matched := re.search(entry.pattern, line):
         known.append(matched[0])
-    is_distinctive = any(len(text) >= _TELLING_CHARS_MIN for text in known)
+    is_distinctive = any(len(text) >= _DISTINCTIVE_CHARS_MIN for text in known)
     return is_distinctive and not (_HARMLESS.search(line.lower()) or is_source_code(line))
 
 
