@@ -12,7 +12,7 @@ FILE_BYTES_MAX: Final = 64 << 20
 #: Levels of lists, tables or elements that every reader takes. Real files have fewer than 20.
 NESTING_MAX: Final = 100
 TOO_DEEP: Final = f"is too deeply nested: the limit is {NESTING_MAX} levels"
-_MARKS: Final = (
+_BYTE_ORDER_MARKS: Final = (
     (codecs.BOM_UTF32_LE, "utf-32"),
     (codecs.BOM_UTF32_BE, "utf-32"),
     (codecs.BOM_UTF16_LE, "utf-16"),
@@ -28,7 +28,7 @@ def encoding_of(start: bytes) -> str | None:
     None: it cannot be told. A Western code page is also valid GB18030 by chance, so that is taken
     only if each run of other bytes than ASCII consists of whole characters.
     """
-    for bom, encoding in _MARKS:
+    for bom, encoding in _BYTE_ORDER_MARKS:
         if start.startswith(bom):
             return encoding
     if _decodes(start, "utf-8"):

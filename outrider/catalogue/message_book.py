@@ -43,7 +43,7 @@ _FILES: Final[dict[Log, tuple[str, ...]]] = {
 }
 #: Groups of a pattern, and places in advice, that name a part.
 PART_NAMES: Final = ("node", "gpu", "pci", "nic")
-_PLACE: Final = re.compile(r"\{(" + "|".join(PART_NAMES) + r")\}")
+_PLACEHOLDER: Final = re.compile(r"\{(" + "|".join(PART_NAMES) + r")\}")
 _PREPOSITIONS: Final = (" on ", " of ", " to ", " from ", " for ", " at ")
 _NO_DIGITS: Final = str.maketrans("", "", "0123456789")
 #: Lines are filtered without their hexadecimal digits, so a literal needs other characters.
@@ -190,7 +190,7 @@ class Message(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=T
             is_in_sentence = placeholder[1] == "node" and before.endswith(_PREPOSITIONS)
             return "the node" if is_in_sentence else placeholder[1].upper()
 
-        return tuple(_PLACE.sub(name, step) for step in self.advice)
+        return tuple(_PLACEHOLDER.sub(name, step) for step in self.advice)
 
 
 class MessageMatch(NamedTuple):
@@ -254,7 +254,7 @@ class MessageBook:
     """
 
     def __init__(self, site: Mapping[str, MessageEntry] | None = None) -> None:
-        self._site = {name: _of_site(name, entry) for name, entry in (site or {}).items()}
+        self._site = {name: _site_message(name, entry) for name, entry in (site or {}).items()}
         self._logs: dict[Log, tuple[Message, ...]] = {}
         self._bare: dict[tuple[Log, str], tuple[tuple[str, int], ...]] = {}
         self._remembered = lru_cache(_SHAPES_MAX)(self._candidates)
@@ -338,7 +338,7 @@ def _has_any(text: str, literals: tuple[str, ...]) -> bool:
     return any(map(text.__contains__, literals))
 
 
-def _of_site(name: str, entry: MessageEntry) -> Message:
+def _site_message(name: str, entry: MessageEntry) -> Message:
     known = next(filter(None, (_load(log).get(name) for log in _FILES)), None)
     changes = {
         key: value for key, value in msgspec.structs.asdict(entry).items() if value is not None

@@ -22,7 +22,7 @@ from outrider.protocol.resume_trace import (
 NOISE_FACTOR: Final = 5.0
 #: In float32 a sum in another order changes the loss by about this share.
 _NOISE_MIN: Final = 1e-6
-_PLACES: Final[Mapping[str, Moment]] = {
+_KILL_POSITIONS: Final[Mapping[str, Moment]] = {
     "within an epoch": "next step",
     "at an epoch's end": "step end",
     "at an epoch's start": "next step",
@@ -130,7 +130,7 @@ def choose_kills(run: Start) -> list[Kill]:
     candidates = (within, ends, ends, evaluated)
     return [
         Kill(position, moment, next(iter(found), None))
-        for (position, moment), found in zip(_PLACES.items(), candidates, strict=True)
+        for (position, moment), found in zip(_KILL_POSITIONS.items(), candidates, strict=True)
     ]
 
 

@@ -19,7 +19,12 @@ _POLL_SECONDS: Final = 0.05
 _STRAGGLER_SECONDS: Final = 10.0
 _OUTPUT_LINES: Final = 12
 #: They describe an attempt of the real job, if the check is run from its environment.
-_OF_AN_ATTEMPT: Final = ("OUTRIDER_ATTEMPT", "OUTRIDER_FENCE", "OUTRIDER_SLOT", "OUTRIDER_CONTINUE")
+_ATTEMPT_VARIABLES: Final = (
+    "OUTRIDER_ATTEMPT",
+    "OUTRIDER_FENCE",
+    "OUTRIDER_SLOT",
+    "OUTRIDER_CONTINUE",
+)
 
 
 def run_start(
@@ -42,7 +47,9 @@ def run_start(
     """
     working = _mirror_working_directory(folder / "files")
     resume_trace.write_plan(folder, plan)
-    environment = {name: value for name, value in os.environ.items() if name not in _OF_AN_ATTEMPT}
+    environment = {
+        name: value for name, value in os.environ.items() if name not in _ATTEMPT_VARIABLES
+    }
     environment |= {resume_trace.VARIABLE: str(folder), "PWD": str(working)}
     environment.setdefault("WANDB_MODE", "disabled")
     resume_trace.isolate(environment)

@@ -133,7 +133,7 @@ def export(
         raise InputError("export needs torch: install it in this environment")
     from outrider.snapshots.export import export_dcp, export_safetensors
 
-    snapshot = _newest_sound(root, job, lambda found: step in (None, found))
+    snapshot = _newest_valid(root, job, lambda found: step in (None, found))
     if snapshot is None:
         which = "" if step is None else f" of step {step}"
         raise InputError(f"job {job!r} has no valid snapshot{which}", file=str(root))
@@ -161,7 +161,7 @@ def rollback(root: Path, job: str, step: int) -> int:
     later fault, the job resumes from the steps that it has trained since the rollback. A running
     job keeps training until `outrider restart JOB` or any other restart.
     """
-    snapshot = _newest_sound(root, job, lambda found: found <= step)
+    snapshot = _newest_valid(root, job, lambda found: found <= step)
     if snapshot is None:
         steps = ", ".join(str(found.step) for found in reversed(usable_sets(root, job).sets))
         raise InputError(
@@ -181,7 +181,7 @@ def rollback(root: Path, job: str, step: int) -> int:
     return 0
 
 
-def _newest_sound(root: Path, job: str, is_wanted: Callable[[int], bool]) -> SnapshotSet | None:
+def _newest_valid(root: Path, job: str, is_wanted: Callable[[int], bool]) -> SnapshotSet | None:
     """Return the newest sound snapshot of a wanted step, and name those that are skipped."""
     for snapshot in usable_sets(root, _jobs(root, job)[0]).sets:
         if is_wanted(snapshot.step):

@@ -198,7 +198,7 @@ def explain_library(entry: LibraryError) -> Explanation:
     }
 
 
-def _does(typed_dict: Explanation) -> str:
+def _response_text(typed_dict: Explanation) -> str:
     """Return what Outrider does. A job's own message acts only by the exit of its rank."""
     rules = typed_dict.get("rules", ())
     response = typed_dict["response"]
@@ -236,7 +236,7 @@ def entry_text(typed_dict: Explanation) -> list[str]:
         else "needs a second, independent signal"
     )
     lines.append(f"  {'evidence':10} {proof}")
-    lines.append(f"  {'Outrider':10} {typed_dict['response']}: {_does(typed_dict)}")
+    lines.append(f"  {'Outrider':10} {typed_dict['response']}: {_response_text(typed_dict)}")
     if typed_dict.get("other_responses"):
         lines.append(f"  {'':10} {typed_dict['other_responses']}")
     lines.append(f"  {'repair':10} {typed_dict['repair']}: {REPAIRS[typed_dict['repair']]}")

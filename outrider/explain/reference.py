@@ -246,7 +246,7 @@ def man(folder: Path) -> None:
     _write(
         folder,
         {
-            f"{_page_name(command_help)}.1": _manual_page(command_help, commands)
+            f"{_manual_name(command_help)}.1": _manual(command_help, commands)
             for command_help in commands
         },
     )
@@ -265,8 +265,8 @@ def _write(folder: Path, documents: Mapping[str, str]) -> None:
 def reference_pages() -> dict[str, str]:
     """Return the text of each generated page by its file name."""
     return {
-        "commands.md": _commands_page(),
-        "metrics.md": _metrics_page(),
+        "commands.md": _commands_document(),
+        "metrics.md": _metrics_document(),
         CONFIGURATION_PAGE: configuration_page(),
     }
 
@@ -289,7 +289,7 @@ def all_commands(context: click.Context | None = None) -> Iterator[CommandHelp]:
                 yield from all_commands(click.Context(inner, context, name))
 
 
-def _commands_page() -> str:
+def _commands_document() -> str:
     lines = ["# Command reference\n", f"Exit status {_EXIT_STATUS}\n", _GENERATED]
     for command in all_commands():
         lines += [f"## {command.name}\n", f"    {command.usage}\n", f"{command.text}\n"]
@@ -298,7 +298,7 @@ def _commands_page() -> str:
     return "\n".join(lines)
 
 
-def _metrics_page() -> str:
+def _metrics_document() -> str:
     lines = [
         "# Metrics reference\n",
         "Each service has them at `/metrics`. [Alerting](../how-to/alerting.md) shows how to scrape"
@@ -316,19 +316,19 @@ def _metrics_page() -> str:
     return "\n".join(lines)
 
 
-def _page_name(command: CommandHelp) -> str:
+def _manual_name(command: CommandHelp) -> str:
     return command.name.replace(" ", "-")
 
 
-def _manual_page(command: CommandHelp, commands: list[CommandHelp]) -> str:
+def _manual(command: CommandHelp, commands: list[CommandHelp]) -> str:
     """Return a page in the format of man(7)."""
-    name = _page_name(command)
+    name = _manual_name(command)
     summary = command.text.partition("\n")[0]
     lines = [f'.TH {name.upper()} 1 "" "Outrider {__version__}"']
     lines += [".SH NAME", _roff(f"{name} - {summary}"), ".SH SYNOPSIS", _roff(command.usage)]
     lines += [".SH DESCRIPTION", *(f".PP\n{_roff(part)}" for part in command.text.split("\n\n"))]
     below = [
-        (f"{_page_name(command_help)}(1)", command_help.text.partition("\n")[0])
+        (f"{_manual_name(command_help)}(1)", command_help.text.partition("\n")[0])
         for command_help in commands
         if command_help.name.rpartition(" ")[0] == command.name
     ]

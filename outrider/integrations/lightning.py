@@ -84,7 +84,7 @@ class OutriderCallback(Callback):  # type: ignore[misc]
                 "train separately, and snapshots may stay incomplete; set devices and num_nodes",
             )
         states = self._states = CheckpointStates(trainer, self)
-        self._epoch_end = EpochEnd(trainer, self._doubt)
+        self._epoch_end = EpochEnd(trainer, self._report_inexact_resume)
         self._ends_late = states.change_after_own_hook() or is_overridden(
             "on_train_batch_end", pl_module, LightningModule
         )
@@ -110,10 +110,10 @@ class OutriderCallback(Callback):  # type: ignore[misc]
             self._epoch_end.load()
             loops.reload_early_loaders()
             for reason, certain in states.doubts():
-                self._doubt(reason, certain=certain)
+                self._report_inexact_resume(reason, certain=certain)
         self._captured_at = trainer.global_step
 
-    def _doubt(self, reason: str, *, certain: bool = False) -> None:
+    def _report_inexact_resume(self, reason: str, *, certain: bool = False) -> None:
         self._run.loop.doubt(reason, certain=certain)
 
     def on_train_start(self, trainer: Trainer, pl_module: LightningModule) -> None:

@@ -27,7 +27,7 @@ class EpochEnd:
     def __init__(self, trainer: Trainer, doubt: Callable[..., None]) -> None:
         self._trainer = trainer
         self._results = trainer.fit_loop.epoch_loop._results
-        self._doubt = doubt
+        self._report_inexact_resume = doubt
         self.captured = CapturedState()
         self.has_batches = False
         #: Restored metrics that the module has not logged again yet, by Lightning's key.
@@ -69,7 +69,7 @@ class EpochEnd:
         self._pending = saved["epoch"]
         self._results.update_metrics = self._update_metrics
         if saved["left_out"]:
-            self._doubt(
+            self._report_inexact_resume(
                 f"nothing monitors {', '.join(saved['left_out'])}: in this epoch it covers only "
                 "the batches after the restart"
             )
@@ -109,7 +109,7 @@ class EpochEnd:
             try:
                 hook(*arguments)
             except Exception as error:
-                self._doubt(
+                self._report_inexact_resume(
                     f"the saved batch was its epoch's last, so {title}.on_train_epoch_end ran "
                     f"without its batches, raised {error!r} and was left. Save what it collects in "
                     "`on_save_checkpoint`",

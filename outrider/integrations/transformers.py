@@ -203,7 +203,7 @@ class _Callback(TrainerCallback):  # type: ignore[misc]
         self.abandoned_after: int | None = None
         self.undo_at_end = contextlib.ExitStack()
         self._carried = CarriedBatches(trainer)
-        self._place: Any = None
+        self._position: Any = None
         #: The next pass is the saved one.
         self._continues_pass = False
         self._begins_pass = False
@@ -222,8 +222,12 @@ class _Callback(TrainerCallback):  # type: ignore[misc]
         trainer = self._trainer
         totals = Totals(trainer)
         evaluations = Evaluations(trainer)
-        self._place = DataPlace(args)
-        objects = {"totals": totals, "evaluations": evaluations, "place in the data": self._place}
+        self._position = DataPlace(args)
+        objects = {
+            "totals": totals,
+            "evaluations": evaluations,
+            "place in the data": self._position,
+        }
         self._run = outrider.attach(
             model=trainer.model_wrapped,
             optimizer=trainer.optimizer,
@@ -247,7 +251,7 @@ class _Callback(TrainerCallback):  # type: ignore[misc]
         if self.restores is None:
             self._run.continue_from(state.global_step)
             if state.global_step and not self._is_done:
-                self._name_what_starts_over(args, evaluations, is_stream=steps is None)
+                self._report_unrestored_state(args, evaluations, is_stream=steps is None)
             return
         self.undo.close()
         for callback in (*trainer.callback_handler.callbacks, control):
@@ -271,7 +275,7 @@ class _Callback(TrainerCallback):  # type: ignore[misc]
         self._check_global_batch(state)
         if steps is None:
             self._return_to_pass(args, state)
-        self._name_what_starts_over(args, evaluations, is_stream=steps is None)
+        self._report_unrestored_state(args, evaluations, is_stream=steps is None)
         state.epoch = state.global_step / (steps or state.max_steps)
         flow = DefaultFlowCallback()
         due = flow.on_step_end(args, state, TrainerControl())
@@ -295,7 +299,7 @@ class _Callback(TrainerCallback):  # type: ignore[misc]
 
     def _check_global_batch(self, state: Any) -> None:
         """Refuse another global batch on the same ranks; with other ranks, say what it means."""
-        position = self._place
+        position = self._position
         if position.saved is None or position.saved["global_batch"] == position.global_batch:
             return
         before = position.saved["global_batch"]
@@ -312,11 +316,15 @@ class _Callback(TrainerCallback):  # type: ignore[misc]
     def _return_to_pass(self, args: Any, state: Any) -> None:
         """Continue a stream in its saved pass. The Trainer would skip all steps in the first."""
         trainer = self._trainer
-        if self._place.saved is None or args.ignore_data_skip or not hasattr(trainer, "_run_epoch"):
+        if (
+            self._position.saved is None
+            or args.ignore_data_skip
+            or not hasattr(trainer, "_run_epoch")
+        ):
             return
         self._continues_pass = True
-        number = self._place.number
-        batches = (state.global_step - self._place.first_step) * args.gradient_accumulation_steps
+        number = self._position.number
+        batches = (state.global_step - self._position.first_step) * args.gradient_accumulation_steps
         run_epoch = trainer._run_epoch
 
         def run_later_epoch(*, epoch: int, epochs_trained: int, **arguments: Any) -> None:
@@ -326,7 +334,7 @@ class _Callback(TrainerCallback):  # type: ignore[misc]
         trainer._run_epoch = run_later_epoch
         self.undo_at_end.callback(delattr, trainer, "_run_epoch")
 
-    def _name_what_starts_over(self, args: Any, evaluations: Any, *, is_stream: bool) -> None:
+    def _report_unrestored_state(self, args: Any, evaluations: Any, *, is_stream: bool) -> None:
         """Say what the Trainer's own checkpoint, or a snapshot of an earlier release, lacks."""
         if is_stream and not self._continues_pass:
             self._run.loop.doubt("the stream was still in its first pass")
@@ -357,8 +365,8 @@ class _Callback(TrainerCallback):  # type: ignore[misc]
         self._step.__enter__()
         if self._begins_pass:  # only now: a restart sets what was recorded before this step
             self._begins_pass = False
-            self._place.number += 1
-            self._place.first_step = state.global_step
+            self._position.number += 1
+            self._position.first_step = state.global_step
 
     def on_step_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
         """End the step."""

@@ -63,7 +63,7 @@ _SIDE = struct.Struct("<qQ IIii qq Q IIIi q 128s QQQ")
 _OVERHEAD_UNITS: Final = 10_000
 _COMMAND = struct.Struct("<QIIqQqII128s")
 _MOTION_AT: Final = TRAINER_AT + 8 + 16
-_NO_FIGURES: Final = (math.nan,) * 7
+_NO_METRICS: Final = (math.nan,) * 7
 _NOT_OBSERVED: Final = (0, 0, 0.0)
 #: Attempts to read a cell that is being written.
 _READ_ATTEMPTS: Final = 200
@@ -122,7 +122,7 @@ class Writer:
         self.progress = 0
         self.motion = 0
         self.phase = 0
-        self.figures: tuple[float, ...] = _NO_FIGURES
+        self.figures: tuple[float, ...] = _NO_METRICS
         self.nans = 0
         self._observed: tuple[int, int, float] = _NOT_OBSERVED
 
@@ -425,7 +425,7 @@ def _pack_trainer(memory: bytearray | mmap.mmap, cell: cells.TrainerCell) -> Non
         cell.phase_ns,
         cells.PHASE_CODES.index(cell.phase),
         0,
-        *_NO_FIGURES,
+        *_NO_METRICS,
         *_NOT_OBSERVED,
     )
 

@@ -34,29 +34,29 @@ class _Columns(msgspec.Struct, gc=False):
             raise ValueError("a summary of steps needs one value for each rank")
 
 
-_Usual = Annotated[float, msgspec.Meta(gt=-1e30, lt=1e30)]
+_BoundedFloat = Annotated[float, msgspec.Meta(gt=-1e30, lt=1e30)]
 
 
 class StepColumns(msgspec.Struct, gc=False):
     """The keys of `StepPayload` in which ranks differ: a value for each. Empty: not reported."""
 
-    step_s: tuple[_Usual, ...] = ()
-    age_s: tuple[_Usual, ...] = ()
+    step_s: tuple[_BoundedFloat, ...] = ()
+    age_s: tuple[_BoundedFloat, ...] = ()
     pace_s: tuple[Annotated[float, msgspec.Meta(gt=0, lt=1e30)], ...] = ()
-    compute_s: tuple[_Usual, ...] = ()
-    wait_s: tuple[_Usual, ...] = ()
-    data_s: tuple[_Usual, ...] = ()
-    loss: tuple[_Usual, ...] = ()
-    grad_norm: tuple[_Usual, ...] = ()
+    compute_s: tuple[_BoundedFloat, ...] = ()
+    wait_s: tuple[_BoundedFloat, ...] = ()
+    data_s: tuple[_BoundedFloat, ...] = ()
+    loss: tuple[_BoundedFloat, ...] = ()
+    grad_norm: tuple[_BoundedFloat, ...] = ()
     unchanged: tuple[int, ...] = ()
     stage: tuple[int, ...] = ()
-    overhead: tuple[_Usual, ...] = ()
+    overhead: tuple[_BoundedFloat, ...] = ()
     rank_risk_steps: tuple[int, ...] = ()
     node_risk_steps: tuple[int, ...] = ()
 
 
-_OF_EACH: Final = frozenset(StepColumns.__struct_fields__)
-_OF_ALL: Final = frozenset(StepPayload.__struct_fields__) - _OF_EACH
+_PER_RANK_FIELDS: Final = frozenset(StepColumns.__struct_fields__)
+_SHARED_FIELDS: Final = frozenset(StepPayload.__struct_fields__) - _PER_RANK_FIELDS
 
 
 class NodeSteps(msgspec.Struct, gc=False):
@@ -78,10 +78,10 @@ def as_node_steps(summary: Signal) -> NodeSteps | None:
     """Return the values of a summary that has passed `check`; None if any is unusual."""
     data = summary.data
     ranks, same, per_rank = data["ranks"], data["same"], data["each"]
-    if type(step := summary.value) is not int or not _OF_ALL.isdisjoint(per_rank):
+    if type(step := summary.value) is not int or not _SHARED_FIELDS.isdisjoint(per_rank):
         return None
     first = _step(summary, ranks[0], {key: values[0] for key, values in per_rank.items()})
-    repeated = {key: (same[key],) * len(ranks) for key in _OF_EACH.intersection(same)}
+    repeated = {key: (same[key],) * len(ranks) for key in _PER_RANK_FIELDS.intersection(same)}
     try:
         shared = msgspec.convert(first.data, StepPayload)
         return NodeSteps(

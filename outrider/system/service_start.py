@@ -14,9 +14,9 @@ BAD_SETTINGS: Final = 2
 #: Exit status of one that may start later (`EX_TEMPFAIL`).
 TRY_AGAIN: Final = 75
 #: Another process still holds a port or a lock, or the network is not up yet.
-_PASSING: Final = frozenset({errno.EADDRINUSE, errno.EADDRNOTAVAIL, errno.EAGAIN})
+_TRANSIENT_ERRORS: Final = frozenset({errno.EADDRINUSE, errno.EADDRNOTAVAIL, errno.EAGAIN})
 #: A full or failing disk is a fault of the machine, and not of the settings.
-_OF_THE_DISK: Final = frozenset({errno.ENOSPC, errno.EDQUOT, errno.EIO, errno.ESTALE})
+_DISK_ERRORS: Final = frozenset({errno.ENOSPC, errno.EDQUOT, errno.EIO, errno.ESTALE})
 
 
 def exit_status(error: OutriderError) -> int:
@@ -25,7 +25,7 @@ def exit_status(error: OutriderError) -> int:
     while cause is not None:
         if isinstance(cause, socket.gaierror):
             return TRY_AGAIN
-        if isinstance(cause, OSError) and cause.errno in _PASSING | _OF_THE_DISK:
+        if isinstance(cause, OSError) and cause.errno in _TRANSIENT_ERRORS | _DISK_ERRORS:
             return TRY_AGAIN
         cause = cause.__context__
     return BAD_SETTINGS if isinstance(error, InputError | MissingExtraError) else TRY_AGAIN
@@ -45,7 +45,7 @@ def write_error(folder: Path) -> OSError | None:
 def require_writable(folder: Path, key: str) -> None:
     """Raise InputError if the folder that a setting names is not one that may be written."""
     error = write_error(folder)
-    if error is not None and error.errno not in _OF_THE_DISK:
+    if error is not None and error.errno not in _DISK_ERRORS:
         raise InputError(
             f"{folder} cannot be written: {error.strerror}. Run as a user who may write there, or"
             " choose another folder (`outrider config init --folder DIR` does)",

@@ -25,7 +25,7 @@ _YAML_KEYS = {
     "nodes": "nodes",
     "children": "switches",
 }
-_PLACES = ("switchname", "blockname")
+_GROUP_KEYS = ("switchname", "blockname")
 #: What people put between or around names, and no name has.
 _NO_NAME = re.compile(r"[\s;'\"“”]")
 #: Keys of lines that describe how blocks are grouped, not their nodes.
@@ -47,14 +47,14 @@ def read(text: str, file: str) -> DiscoveredSite:
                 defaults |= pairs
             else:
                 _add_nodes(site, defaults | pairs, file, line)
-        entries = [entry for entry in entries if next(iter(entry[1])) in _PLACES]
+        entries = [entry for entry in entries if next(iter(entry[1])) in _GROUP_KEYS]
     uppers = []
     pair_count = 0
     for line, pairs in entries:
         key = next(iter(pairs))
         if key in _GROUPING:
             continue
-        if key not in _PLACES:
+        if key not in _GROUP_KEYS:
             raise InputError(
                 "a line must begin with SwitchName= or BlockName=", file=file, line=line, key=key
             )
@@ -143,7 +143,7 @@ def _entries(text: str, file: str, notes: list[str]) -> list[tuple[int, dict[str
             raise InputError(
                 f"has no Key=Value pairs: {entry.strip()[:60]!r}", file=file, line=first
             )
-        elif next(iter(pairs), "") in _PLACES and (rest := _PAIR.sub("", entry).strip()):
+        elif next(iter(pairs), "") in _GROUP_KEYS and (rest := _PAIR.sub("", entry).strip()):
             reason = f"{rest[:60]!r} belongs to no key: put commas between names"
             raise InputError(reason, file=file, line=first)
         entries.append((first, pairs))
