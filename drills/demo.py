@@ -163,7 +163,7 @@ class DemoFleet:
     def _is_busy(self, node: str) -> bool:
         return any(node in job.nodes and not job.stands for job in self.jobs.values())
 
-    def _tell_agents(self, job: DemoJob, kind: str, value: int | str, **data: Any) -> None:
+    def _notify_agents(self, job: DemoJob, kind: str, value: int | str, **data: Any) -> None:
         """Let the agents of a job's nodes hear the same of each of their ranks."""
         data["attempt"] = job.attempt
         signal = Signal(t=time.monotonic(), kind=kind, job=job.name, value=value, data=data)
@@ -172,7 +172,7 @@ class DemoFleet:
 
     def _snapshot(self, job: DemoJob, cause: str) -> None:
         for state in ("begin", "staged", "committed"):
-            self._tell_agents(job, "snapshot", job.step, state=state, cause=cause, seconds=0.4)
+            self._notify_agents(job, "snapshot", job.step, state=state, cause=cause, seconds=0.4)
 
     # --- signals ---
 
@@ -203,7 +203,7 @@ class DemoFleet:
                 "loss": "NaN" if job.loss_is_nan else round(loss, 4),
             }
             self.emit("step", job=job.name, value=job.step, data=data)
-            self._tell_agents(
+            self._notify_agents(
                 job,
                 "step",
                 job.step,
@@ -404,7 +404,7 @@ class DemoFleet:
                     job.nodes[node_index] = item.to or self._free_node() or item.from_
             job.stands = True
             job.attempt += 1
-            self._tell_agents(job, "phase", "init")
+            self._notify_agents(job, "phase", "init")
             await asyncio.sleep(START_SECONDS)
             self.describe(job)
             job.stands = job.loss_is_nan = False
@@ -438,7 +438,7 @@ class DemoServices:
         self._nodes = [node.node for node in config.get(FleetSection).nodes]
         self._metrics_port = config.get(AgentSection).metrics_port
         self._sequence = itertools.count(1)
-        self._is_heard = asyncio.Event()
+        self._heartbeats_sent = asyncio.Event()
         self._tasks: set[asyncio.Task[None]] = set()
 
     async def run(self) -> None:
@@ -487,11 +487,11 @@ class DemoServices:
             ]
             if all(await asyncio.gather(*answers)):  # else all of it again: repeats are dropped
                 del self._fleet.pending[: len(batch)]
-                self._is_heard.set()
+                self._heartbeats_sent.set()
 
     async def _break(self) -> None:
         """Inject faults and return repaired nodes, once all witnesses listen."""
-        await self._is_heard.wait()
+        await self._heartbeats_sent.wait()
         next_t = time.monotonic() + FIRST_FAULT_SECONDS
         while True:
             await asyncio.sleep(1.0)

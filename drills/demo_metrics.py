@@ -78,8 +78,8 @@ class EmulatedAgent:
     def __post_init__(self) -> None:
         self.jobs = JobMetrics(self.node, time.monotonic)
         self._began = time.monotonic()
-        self._page = MetricsPage(0.0)
-        self._page.sources += [self._families]
+        self._metrics = MetricsPage(0.0)
+        self._metrics.sources += [self._families]
 
     def repair(self) -> None:
         """Let the node come back from its repair, with a new agent."""
@@ -100,7 +100,7 @@ class EmulatedAgent:
     def page(self) -> bytes:
         """Return the page as it is now."""
         lines = self._exporter_lines() if self.number < WITH_EXPORTERS else ()
-        return self._page.render() + "".join(lines).encode()
+        return self._metrics.render() + "".join(lines).encode()
 
     @property
     def _wear(self) -> float:

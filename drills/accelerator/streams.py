@@ -114,31 +114,31 @@ class Event:
         if interprocess:
             raise NotImplementedError("events of the simulated device belong to one process")
         self._has_timing = enable_timing
-        self._mark: Mark | None = None
+        self._event: Mark | None = None
         self._capture: Capture | None = None
         self._passed_seconds = 0.0
 
     @property
     def device(self) -> Any:
-        return torch.device(DEVICE_TYPE, self._mark.queue.device if self._mark else None)
+        return torch.device(DEVICE_TYPE, self._event.queue.device if self._event else None)
 
     def record(self, stream: Stream | None = None) -> None:
         """Capture a stream's work. The first call binds the event to that stream's device."""
         queue = RUNTIME.current_queue() if stream is None else stream.queue
-        if self._mark is not None and self._mark.queue.device != queue.device:
+        if self._event is not None and self._event.queue.device != queue.device:
             # Source: `CUDAGuardImpl::record` in PyTorch's `c10/cuda/impl/CUDAGuardImpl.h`.
             raise RuntimeError(
-                f"an event of device {self._mark.queue.device} cannot be recorded "
+                f"an event of device {self._event.queue.device} cannot be recorded "
                 f"in a stream of device {queue.device}"
             )
-        self._mark = RUNTIME.launch(queue, [Command("event", self._note_time)])
+        self._event = RUNTIME.launch(queue, [Command("event", self._note_time)])
         self._capture = RUNTIME.capture_of(queue)
 
     def wait(self, stream: Stream | None = None) -> None:
         """Let a stream wait for the newest record; later records do not change that wait."""
         queue = RUNTIME.current_queue() if stream is None else stream.queue
-        if self._capture in RUNTIME.captures and self._mark is not None:
-            RUNTIME.follow(queue, self._mark.queue)
+        if self._capture in RUNTIME.captures and self._event is not None:
+            RUNTIME.follow(queue, self._event.queue)
         elif (event := self._recorded()) is not None:
             RUNTIME.order(queue, event)
 
@@ -152,7 +152,7 @@ class Event:
 
     def elapsed_time(self, end: "Event") -> float:
         """Return the milliseconds between the moments at which the device passed two events."""
-        if not all(event._has_timing and event._mark for event in (self, end)):
+        if not all(event._has_timing and event._event for event in (self, end)):
             raise ValueError("both events must have enable_timing=True and be recorded")
         if not (self.query() and end.query()):
             raise RuntimeError("both events must be completed")
@@ -164,4 +164,4 @@ class Event:
     def _recorded(self) -> Mark | None:
         if self._capture is not None:
             raise self._capture.invalidate(ErrorCode.CAPTURED_EVENT)
-        return self._mark
+        return self._event

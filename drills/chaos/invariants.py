@@ -92,13 +92,13 @@ def unsafe(cluster: ChaosCluster, ledger: LedgerContents, since: float) -> Itera
     for sent in own:
         if sent.type in DISRUPTIVE and sent.data.incident in refuted:
             yield Violation("no action if refuted", f"{sent.type} for {sent.data.incident}")
-    yield from _doubled(own)
+    yield from _duplicates(own)
     yield from _leaders(ledger.audit)
     yield from _fences([*cluster.received.values()], own)
     yield from _audit(ledger, own)
 
 
-def _doubled(received: list[ReceivedWebhook]) -> Iterator[Violation]:
+def _duplicates(received: list[ReceivedWebhook]) -> Iterator[Violation]:
     """Find restarts that a receiver cannot recognize as repeats, and spares given twice."""
     restarts = [webhook.data for webhook in received if webhook.type == RESTART]
     orders = Counter(

@@ -64,7 +64,7 @@ class Obstacle(StrEnum):
 
 
 #: Failures of single services -> those that they can hit.
-_HITS: Final = {
+_TARGET_SERVICES: Final = {
     FailureKind.KILLED: SERVICES,
     FailureKind.STOPPED: SERVICES,
     FailureKind.CUT_FROM_NODES: WITNESSES,
@@ -141,14 +141,14 @@ def make_plan(seed: int) -> ChaosPlan:
     for kind in chance.choices([*FailureKind], weights, k=chance.randint(2, 7)):
         # A fault is acknowledged, decided and delivered within milliseconds: aim at these, too.
         delay = chance.uniform(*chance.choice(((-3.0, 0.0), (0.0, 0.45), (0.0, 3.0), (0.0, 13.0))))
-        hit = _HITS.get(kind, ())
+        hit = _TARGET_SERVICES.get(kind, ())
         services = chance.sample(hit, chance.choice((1, 2, 3, len(hit)))) if hit else ()
         t = max(0.0, chance.choice(faults).t + delay)
         failures.append(PlannedFailure(t, kind, chance.choice(FAILURE_SECONDS), (*services,)))
-    return ChaosPlan(seed, (*faults,), (*failures,), _draw_standstill(chance))
+    return ChaosPlan(seed, (*faults,), (*failures,), _draw_outage(chance))
 
 
-def _draw_standstill(chance: random.Random) -> PlannedStandstill | None:
+def _draw_outage(chance: random.Random) -> PlannedStandstill | None:
     if chance.random() >= STANDSTILL_SHARE:
         return None
     hangs = chance.random() < 0.5

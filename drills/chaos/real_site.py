@@ -52,7 +52,7 @@ PRELOADED: Final = [
     "detectors.ledger.sqlite",
     "detectors.witness.service",
 ]
-_OF_THE_LEDGER: Final = (
+_LEDGER_FAILURES: Final = (
     FailureKind.CUT_FROM_LEDGER,
     FailureKind.LEDGER_DOWN,
     FailureKind.LEDGER_FULL,
@@ -182,14 +182,14 @@ class RealSite:
         for name, command in self._etcd.commands.items():
             programs[name] = partial(os.execvpe, "etcd", command, os.environ | {"GOMAXPROCS": "1"})
         for url in self._endpoints:
-            await self._insist(f"{url}/health")
+            await self._retry_until_ok(f"{url}/health")
         for name in SERVICES:
             service = f"witness:{name}" if name in WITNESSES else "deliverer"
             programs[name] = partial(up.main, [service, str(self._config.path)])
         for member in self._client.members.values():
-            await self._insist(f"{member.url}/healthz")
+            await self._retry_until_ok(f"{member.url}/healthz")
 
-    async def _insist(self, url: str, body: bytes | None = None) -> None:
+    async def _retry_until_ok(self, url: str, body: bytes | None = None) -> None:
         """Repeat a request until it succeeds."""
         deadline = time.monotonic() + START_SECONDS
         while await self._client.request(url, body) is None:
@@ -210,7 +210,7 @@ class RealSite:
                 return self._processes.killed(failure.services)
             case FailureKind.STOPPED:
                 return self._processes.stopped(failure.services)
-            case kind if kind in _OF_THE_LEDGER and not self._endpoints:
+            case kind if kind in _LEDGER_FAILURES and not self._endpoints:
                 return self._file_locked()
             case FailureKind.CUT_FROM_LEDGER:
                 return self._processes.stopped(ETCD_MEMBERS[:1])
@@ -234,9 +234,9 @@ class RealSite:
     async def _quota_used_up(self) -> AsyncIterator[None]:
         url = f"{self._endpoints[0]}/v3/maintenance/alarm"
         alarm = {"alarm": "NOSPACE", "memberID": "1"}
-        await self._insist(url, json.dumps(alarm | {"action": "ACTIVATE"}).encode())
+        await self._retry_until_ok(url, json.dumps(alarm | {"action": "ACTIVATE"}).encode())
         yield
-        await self._insist(url, json.dumps(alarm | {"action": "DEACTIVATE"}).encode())
+        await self._retry_until_ok(url, json.dumps(alarm | {"action": "DEACTIVATE"}).encode())
 
     async def back_up_ledger(self) -> None:
         backup = self._folder / "backup"

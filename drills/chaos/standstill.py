@@ -74,7 +74,7 @@ class StandstillRun:
             return [found]
         await self._remove_obstacle()
         await self._command("restart", plan.job)
-        if not await self._comes_back():
+        if not await self._recovers():
             return [Violation("recovered", f"an operator's restart of {plan.job} had no effect")]
         return []
 
@@ -84,7 +84,7 @@ class StandstillRun:
                 while await self._restarts() < RESTARTS_MAX:
                     kill = PlannedFault(0.0, FaultKind.RANK_KILLED, self._plan.job, 0)
                     await self._cluster.inject(kill)
-                    if not await self._comes_back():
+                    if not await self._recovers():
                         break
             case Obstacle.PAUSE:
                 self._hold = Control(kind="pause", key="*", body=encode_body(OPERATOR))
@@ -160,7 +160,7 @@ class StandstillRun:
             for webhook in self._cluster.received.values()
         )
 
-    async def _comes_back(self) -> bool:
+    async def _recovers(self) -> bool:
         """Wait until the job steps in another attempt, and its incidents are closed."""
         deadline = time.monotonic() + RESTART_SECONDS
         while time.monotonic() < deadline:

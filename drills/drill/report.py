@@ -455,7 +455,7 @@ def write_report(folder: Path, results: list[DrillResult], about: dict[str, str 
         if chart:
             _write(folder / f"loss-{number:02}-{result.fault}.svg", chart)
     report_path = folder / "report.html"
-    _write(report_path, _page(results, charts, machine))
+    _write(report_path, _html_document(results, charts, machine))
     return report_path
 
 
@@ -463,7 +463,9 @@ def _write(path: Path, text: str) -> None:
     replace_file(path, text.encode())
 
 
-def _page(results: list[DrillResult], pictures: list[str], about: dict[str, str | float]) -> str:
+def _html_document(
+    results: list[DrillResult], pictures: list[str], about: dict[str, str | float]
+) -> str:
     passed = sum(result.ok for result in results)
     facts = "".join(
         f"<li><b>{html.escape(str(key))}</b>: {html.escape(str(value))}</li>"

@@ -22,7 +22,7 @@ _STEPS_AHEAD: Final = 15
 _VERDICT_SECONDS: Final = 180.0
 #: Steps after a bad batch that may be skipped with it.
 _SKIPPED_AFTER: Final = 3
-_TAKE_OUT: Final = ("node.drain.requested", "node.quarantine.requested")
+_NODE_REMOVAL_EVENTS: Final = ("node.drain.requested", "node.quarantine.requested")
 _NOT_FINITE: Final = ("nan", "inf")
 _FAR_TOO_HIGH: Final = ("1e4", "1e6")
 
@@ -75,7 +75,9 @@ async def spoil_step(c: CampaignCluster, rank: int, factor: str, *, by_gpu: bool
         return has_restarted and _newest_step(c, c.attempt) > step + _SKIPPED_AFTER
 
     def taken_out() -> set[str | None]:
-        webhooks = [event for event in c.scheduler.events[events:] if event.type in _TAKE_OUT]
+        webhooks = [
+            event for event in c.scheduler.events[events:] if event.type in _NODE_REMOVAL_EVENTS
+        ]
         return {event.webhook.node for event in webhooks if event.webhook is not None}
 
     await until(has_verdict, "no verdict was given", _VERDICT_SECONDS)

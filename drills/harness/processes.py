@@ -37,7 +37,7 @@ def _as_drill_error(program: str) -> Iterator[None]:
         raise DrillError(f"{program}: cannot be run: {error.strerror or error}") from None
 
 
-def _finding_the_job(environment: Mapping[str, str]) -> Mapping[str, str]:
+def _without_shadowing_paths(environment: Mapping[str, str]) -> Mapping[str, str]:
     """Leave out of `PYTHONPATH` a project whose own `drills` would hide the job from its ranks."""
     if "PYTHONPATH" not in environment:
         return environment
@@ -57,7 +57,7 @@ def _child_options(environment: Mapping[str, str] | None) -> dict[str, Any]:
     # The kernel's signal follows the end of the thread that has started the child.
     is_lasting = threading.current_thread() is threading.main_thread()
     return {
-        "env": _finding_the_job(environment or os.environ),
+        "env": _without_shadowing_paths(environment or os.environ),
         "stdin": subprocess.DEVNULL,
         "start_new_session": True,
         "preexec_fn": (lambda: die_with_parent(parent)) if is_lasting else None,

@@ -177,13 +177,13 @@ class Slurm:
 
     def state(self, node: str) -> str:
         """Return a node's state, such as `IDLE+DRAIN`."""
-        return self._of_node(node, r"\bState=(\S*)")
+        return self._node_field(node, r"\bState=(\S*)")
 
     def reason(self, node: str) -> str:
         """Return why a node is out of service."""
-        return self._of_node(node, r"\bReason=(.*\S)")
+        return self._node_field(node, r"\bReason=(.*\S)")
 
-    def _of_node(self, node: str, pattern: str) -> str:
+    def _node_field(self, node: str, pattern: str) -> str:
         found = re.search(pattern, self.scontrol("show", "node", node))
         return found[1] if found else ""
 

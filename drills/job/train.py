@@ -482,7 +482,7 @@ def _train(
             optimizer.zero_grad(set_to_none=True)
             control.during_step()
             if fault is not None and fault.kind in ("nan", "error"):
-                _spoil(fault, job.module)
+                _corrupt(fault, job.module)
             corruption = control.spoiled(step.number)
             with _wrong_scores(corruption, job.module, env):
                 loss = job.compute_gradients(inputs, targets)
@@ -503,7 +503,7 @@ def _train(
             time.sleep(rest)
 
 
-def _spoil(fault: ScriptFault, module: torch.nn.Module) -> None:
+def _corrupt(fault: ScriptFault, module: torch.nn.Module) -> None:
     """Write NaN into a parameter, or raise an error.
 
     The rank's loss and gradients are then spoiled in this step, and so are all ranks' parameters.

@@ -64,7 +64,7 @@ def score_outrider(record: EpisodeRecord) -> EpisodeScore:
             continue
         found = score.faults[index]
         fault = found.fault
-        located = _names_place(change, fault)
+        located = _names_location(change, fault)
         score.verdicts.append((fault.fault, True, located))
         found.located = found.located or located
         if found.seconds is None:
@@ -140,7 +140,7 @@ def _matching_fault(change: IncidentChange, faults: list[InjectedFault]) -> int 
     """Return the index of the fault that the incident names, by place if several match."""
     matching = [i for i, fault in enumerate(faults) if change.fault in fault.accept]
     node = change.subject.node
-    near = (i for i in matching if _names_place(change, faults[i]) or node in faults[i].nodes)
+    near = (i for i in matching if _names_location(change, faults[i]) or node in faults[i].nodes)
     return next(near, matching[0] if matching else None)
 
 
@@ -190,7 +190,7 @@ def _score_actions(record: EpisodeRecord, score: EpisodeScore) -> None:
     score.false_restarts += false.values()
 
 
-def _names_place(change: IncidentChange, fault: InjectedFault) -> bool:
+def _names_location(change: IncidentChange, fault: InjectedFault) -> bool:
     """Return whether the incident names the fault's place.
 
     One right key is enough, unless the incident also names a node that is not affected.

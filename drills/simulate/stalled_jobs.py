@@ -172,7 +172,7 @@ class _Program:
             self._compute("backward", self.transfer(("recv", 1)))
             self.add("backward", sent)
         self.add("backward", self.transfer(("send", -1)))
-        self.add("backward", self._among_equals("dp", "communicate"))
+        self.add("backward", self._peer_all_reduce("dp", "communicate"))
         self.operations[-1].marks.append(("completed", False))
         # The norm of the gradients is summed over the stages, in the group of the transfers.
         self.add("optimizer", self.collective("pp", "all_reduce"))
@@ -180,9 +180,9 @@ class _Program:
     def _compute(self, location: str, awaits: int | None = None) -> None:
         with self.own_work(goes_on=self._layout.pipeline > 1):
             self.add(location, awaits)
-            self.add(location, self._among_equals("tp", location))
+            self.add(location, self._peer_all_reduce("tp", location))
 
-    def _among_equals(self, group: str, location: str) -> int | None:
+    def _peer_all_reduce(self, group: str, location: str) -> int | None:
         if (at := self.collective(group, "all_reduce", location)) is not None:
             self.operations[at].marks.append(("reached", True))
         return at

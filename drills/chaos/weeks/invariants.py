@@ -31,8 +31,8 @@ RETRY_SECONDS: Final = AlertsConfig().backoff_seconds_max
 
 _SITE_OUTAGES: Final = (Kind.LEADER_KILLED, Kind.SITE_DOWN, Kind.LEDGER_DOWN)
 #: Events during which no job is expected to come back, and those that concern one job.
-_HINDER_ALL: Final = (*_SITE_OUTAGES, Kind.STORAGE_HANGS, Kind.SCHEDULER_DOWN, Kind.PAUSE)
-_HINDER_ONE: Final = (Kind.SUSPEND, Kind.CANCEL)
+_BLOCKS_ALL_JOBS: Final = (*_SITE_OUTAGES, Kind.STORAGE_HANGS, Kind.SCHEDULER_DOWN, Kind.PAUSE)
+_BLOCKS_ONE_JOB: Final = (Kind.SUSPEND, Kind.CANCEL)
 
 
 class WeekJudge:
@@ -73,7 +73,7 @@ class WeekJudge:
 
     def is_down(self, job: str) -> bool:
         """Return whether a job makes no steps, though its owner has not stopped it."""
-        is_stopped = any(self._lasting[kind, job] for kind in _HINDER_ONE)
+        is_stopped = any(self._lasting[kind, job] for kind in _BLOCKS_ONE_JOB)
         return not is_stopped and not self._trainings[job].trained_seconds(time.monotonic())
 
     def is_well(self) -> bool:
@@ -108,16 +108,16 @@ class WeekJudge:
             if not self._lasting[Kind.CANCEL, name]:
                 self._wanted_t[name] = now
             is_steady = training.trained_seconds(now) >= STEADY_SECONDS
-            if is_steady or is_late or self._is_hindered(name):
+            if is_steady or is_late or self._is_blocked(name):
                 self._excused_t[name] = now
             elif now - self._excused_t[name] > BOUND_SECONDS:
                 text = f"{name} has not trained for {BOUND_SECONDS:g} s, though nothing hinders it"
                 self._add(TRAINS_AGAIN, text)
 
-    def _is_hindered(self, job: str) -> bool:
-        if any(self._lasting[kind, ""] for kind in _HINDER_ALL):
+    def _is_blocked(self, job: str) -> bool:
+        if any(self._lasting[kind, ""] for kind in _BLOCKS_ALL_JOBS):
             return True
-        if any(self._lasting[kind, job] for kind in _HINDER_ONE):
+        if any(self._lasting[kind, job] for kind in _BLOCKS_ONE_JOB):
             return True
         nodes = self._scheduler.nodes_for(job)
         return sum(self._machines[name].flaw is None for name in nodes) < JOB_NODES

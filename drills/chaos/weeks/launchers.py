@@ -149,7 +149,7 @@ class Launcher(Process):
         self._order: RestartOrder | None = None
         self._hold = (0, 0.0)  # attempt, and until when
         self._is_new = True
-        self._is_taken_out = False
+        self._is_drained = False
         self._is_quarantined = machine.stop_order is not None
         self._is_stopping = False
         self._kill_t: float | None = None
@@ -200,7 +200,7 @@ class Launcher(Process):
             Ping(
                 writing=is_writing and not self._group.job.training.storage.hangs,
                 checkpoints=_USES_SDK,
-                taken_out=self._is_taken_out,
+                taken_out=self._is_drained,
                 held=rank is not None and self._hold[0] == rank.key.attempt and now < self._hold[1],
             )
         )
@@ -255,9 +255,9 @@ class Launcher(Process):
             case "hold":
                 self._hold = (order.attempt or 0, time.monotonic() + (order.deadline_s or 0.0))
             case "stop" if order.job is None:
-                self._is_taken_out = True
+                self._is_drained = True
             case "release":
-                self._is_taken_out = self._is_quarantined = False
+                self._is_drained = self._is_quarantined = False
                 if self.node in self.layout.without:
                     self._is_new = True
                     self.introduce()

@@ -102,7 +102,7 @@ class Campaign:
 
     async def run(self) -> None:
         """Play all faults that are left."""
-        if not await self._steps_on(10, 60.0):
+        if not await self._wait_for_steps(10, 60.0):
             raise DrillError(f"the job makes no steps; see {self.cluster.site.folder / 'logs'}")
         await self.cluster.repair()
         self._known = {incident.incident for incident in await self.cluster.list_incidents()}
@@ -114,12 +114,12 @@ class Campaign:
                 outcome = await self._play(number, kind, chance)
             except DrillError as error:
                 outcome = Outcome(number=number, kind=kind.name, step=-1, failures=(str(error),))
-            if outcome.failures and not await self._steps_on(3, 5.0):
+            if outcome.failures and not await self._wait_for_steps(3, 5.0):
                 self.log("the job does not continue: it is started again by hand")
                 with contextlib.suppress(DrillError):
                     await self.cluster.repair()
                 await self.cluster.scheduler.submit_again()
-                await self._steps_on(10, JOB_UP_SECONDS)
+                await self._wait_for_steps(10, JOB_UP_SECONDS)
             if outcome.failures:
                 self._attempt = self.cluster.attempt
                 self._known |= {
@@ -148,7 +148,7 @@ class Campaign:
         incident = await self._confirmed(kind, began + limit) if kind.faults else None
         if kind.faults and incident is None:
             failures.append(f"{' or '.join(kind.faults)} was not confirmed")
-        if not await self._steps_on(3, 20.0 if failures else 10.0, CALM_SECONDS):
+        if not await self._wait_for_steps(3, 20.0 if failures else 10.0, CALM_SECONDS):
             failures.append("the job makes no steps")
         else:
             await cluster.repair()
@@ -217,7 +217,7 @@ class Campaign:
                 return None
             await asyncio.sleep(0.3)
 
-    async def _steps_on(self, steps: int, seconds: float, calm: float = 0.0) -> bool:
+    async def _wait_for_steps(self, steps: int, seconds: float, calm: float = 0.0) -> bool:
         """Wait until the newest attempt has made more steps and is `calm` seconds old."""
         began = time.monotonic()
         attempt = self.cluster.attempt
@@ -410,7 +410,7 @@ async def run_campaign(
         if left_out := [name for name in usual if name not in kinds and not settings.kinds]:
             log(f"not possible on this machine or with this job: {', '.join(left_out)}")
         outcomes = await _play(site, disk, plan, log)
-        fault_free = await _run_calm(site, plan, log)
+        fault_free = await _run_fault_free(site, plan, log)
     finally:
         if disk is not None:
             disk.unmount()
@@ -460,7 +460,7 @@ async def _play(
     return read_outcomes(results)
 
 
-async def _run_calm(site: CampaignSite, plan: _Plan, log: Callable[[str], None]) -> Training:
+async def _run_fault_free(site: CampaignSite, plan: _Plan, log: Callable[[str], None]) -> Training:
     """Run the same steps on one node without a site, unless that was done; return the training."""
     folder = site.folder.parent / "calm"
     if len(read_training(folder).digests) < WORLD:
