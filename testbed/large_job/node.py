@@ -354,7 +354,7 @@ class LargeJobNode:
             subject: RankNames = {"node": self.name, "job": JOB, "rank": rank.rank}
             self._ranks.append(_Rank(rank, ProgressReporter(subject, data, self._step_seconds)))
             self._membership.report(now)  # as the agent does at each rank's `hello`
-        self._read_pages([TrainerCell(phase_ns=int(now * 1e9))] * GPUS, now)
+        self._read_progress_pages([TrainerCell(phase_ns=int(now * 1e9))] * GPUS, now)
         if self._around.step:
             restored = {"state": "restored", "source": "memory"}
             self._report_snapshot(ranks, restored, "verify_s", "load_s")
@@ -387,9 +387,9 @@ class LargeJobNode:
             )
             for _ in self._ranks
         ]
-        self._read_pages(cells, time.monotonic())
+        self._read_progress_pages(cells, time.monotonic())
 
-    def _read_pages(self, cells: list[TrainerCell], now: float) -> None:
+    def _read_progress_pages(self, cells: list[TrainerCell], now: float) -> None:
         side = SideCell()
         for rank, cell in zip(self._ranks, cells, strict=True):
             for signal in rank.reporter.update(cell, side, now):

@@ -208,7 +208,7 @@ class LargeSite:
         heartbeats.start()
         self._stack.callback(heartbeats.join)
         self._stack.callback(heartbeats.kill)
-        await until(self._hears_all, "no heartbeats arrived", 120.0)
+        await until(self._has_all_heartbeats, "no heartbeats arrived", 120.0)
         connections = [connection for node in self.nodes for connection in node.agent_connections]
         for connection in (*connections, *(node.launcher for node in self.nodes)):
             self._stack.callback(connection.close)
@@ -235,7 +235,7 @@ class LargeSite:
             lambda: all(sender.has_delivered for sender in senders), "no signals were taken", 120.0
         )
 
-    async def _hears_all(self) -> bool:
+    async def _has_all_heartbeats(self) -> bool:
         heartbeats = [status.heartbeats for status in await self.statuses()]
         return min(heartbeats, default=0) >= len(self.nodes)
 

@@ -27,7 +27,7 @@ ROUND_SECONDS: Final = 10
 TICKS: Final = 8
 
 
-def _of_ranks(kind: str, source: str, data: SignalData, **more: Any) -> Report:
+def _per_rank(kind: str, source: str, data: SignalData, **more: Any) -> Report:
     def report(node: HealthyNode, number: int, t: float) -> Iterator[Signal]:
         for rank in range(number * GPUS, (number + 1) * GPUS):
             yield node.signal(t, kind, source, data | {"attempt": 1}, job="llm", rank=rank, **more)
@@ -35,11 +35,11 @@ def _of_ranks(kind: str, source: str, data: SignalData, **more: Any) -> Report:
     return report
 
 
-def _of_node(kind: str, source: str, data: SignalData, **more: Any) -> Report:
+def _per_node(kind: str, source: str, data: SignalData, **more: Any) -> Report:
     return lambda node, _, t: [node.signal(t, kind, source, data, **more)]
 
 
-def _of_gpus(data: SignalData) -> Report:
+def _per_gpu(data: SignalData) -> Report:
     return lambda node, _, t: (
         replace(signal, data=signal.data | data) for signal in node.gpu_states(t)
     )
@@ -56,21 +56,21 @@ def _growing(counter: str, rate: int) -> Report:
 
 
 def _rail(state: str) -> Report:
-    return _of_node("link", "ports", {"state": state}, nic=NICS[0], port="1")
+    return _per_node("link", "ports", {"state": state}, nic=NICS[0], port="1")
 
 
 def _mount(error: str | None) -> Report:
     data = {"operation": "probe", "seconds": 30 if error else 0, "ok": not error, "error": error}
-    return _of_node("storage", "storage", data, mount="/ckpt", server="nfs1")
+    return _per_node("storage", "storage", data, mount="/ckpt", server="nfs1")
 
 
 def _blocked(waits_for: str) -> Report:
     data = {"event": "hung_task", "name": "python", "seconds": 120, "waits_for": waits_for}
-    return _of_node("kernel", "kmsg", data)
+    return _per_node("kernel", "kmsg", data)
 
 
 def _step(number: int, loss: float = 2.0) -> Report:
-    return _of_ranks("step", "page", {"step_s": 10.0, "compute_s": 3.0, "loss": loss}, value=number)
+    return _per_rank("step", "page", {"step_s": 10.0, "compute_s": 3.0, "loss": loss}, value=number)
 
 
 def _silence(node: HealthyNode, number: int, t: float) -> Iterable[Signal]:
@@ -85,11 +85,11 @@ def _healthy(node: HealthyNode, _: int, t: float) -> Iterator[Signal]:
 
 def _next_node_is_lost(node: HealthyNode, number: int, t: float) -> Iterable[Signal]:
     data = {"peer_node": f"node-{number ^ 1}", "device": NICS[0], "code": 12}
-    return _of_ranks("collective_error", "logs", data)(node, number, t)
+    return _per_rank("collective_error", "logs", data)(node, number, t)
 
 
-_EXITS: Final = _of_ranks("process_exit", "launcher", {}, value=1)
-_TIMEOUTS: Final = _of_ranks("collective_timeout", "logs", {"seq": 7, "op": "ALLREDUCE"})
+_EXITS: Final = _per_rank("process_exit", "launcher", {}, value=1)
+_TIMEOUTS: Final = _per_rank("collective_timeout", "logs", {"seq": 7, "op": "ALLREDUCE"})
 #: Name -> what each node reports, one round after the other.
 STORMS: Final[dict[str, tuple[Report, ...]]] = {
     "ranks end": (_EXITS,),
@@ -102,35 +102,35 @@ STORMS: Final[dict[str, tuple[Report, ...]]] = {
     "tasks block in a file system": (_blocked("storage"), _TIMEOUTS, _EXITS),
     "tasks block in the driver": (_blocked("driver"), _TIMEOUTS, _EXITS),
     "calls of the driver hang": (
-        _of_gpus({"util": 0, "power_w": 70.0}),
-        _of_node("driver_call", "nvml", {}, gpu=0, value=60),
+        _per_gpu({"util": 0, "power_w": 70.0}),
+        _per_node("driver_call", "nvml", {}, gpu=0, value=60),
         _TIMEOUTS,
         _EXITS,
     ),
     "NVLinks fail": (_xids(74), _EXITS),
-    "the fabric manager fails": (_of_gpus({"fabric": ["route_unhealthy"]}),) * 3
+    "the fabric manager fails": (_per_gpu({"fabric": ["route_unhealthy"]}),) * 3
     + (_TIMEOUTS, _EXITS),
     "ranks crash": (
-        _of_node("kernel", "kmsg", {"event": "segfault", "name": "python", "pid": 7}),
+        _per_node("kernel", "kmsg", {"event": "segfault", "name": "python", "pid": 7}),
         _EXITS,
     ),
     "the file system is full": (_mount("ENOSPC"), _EXITS, _mount(None)),
-    "the cooling fails": (_of_gpus({"sm_mhz": 900, "temp_c": 92, "throttle": ["hw_thermal"]}),) * 4,
+    "the cooling fails": (_per_gpu({"sm_mhz": 900, "temp_c": 92, "throttle": ["hw_thermal"]}),) * 4,
     "a kernel has a bug": (_xids(13), _xids(31), _xids(43), _EXITS, _xids(45)),
     "Xids follow the exits": (_EXITS, _xids(74)),
-    "the job is terminated": (_of_ranks("process_exit", "launcher", {}, value=-15), _xids(45)),
+    "the job is terminated": (_per_rank("process_exit", "launcher", {}, value=-15), _xids(45)),
     "nodes fall silent and return": (_silence, _silence, _healthy),
-    "snapshots fail": (_of_ranks("snapshot", "sdk", {"state": "failed"}, value=2),),
+    "snapshots fail": (_per_rank("snapshot", "sdk", {"state": "failed"}, value=2),),
     "hosts run out of memory": (
-        _of_node("kernel", "kmsg", {"event": "oom", "name": "python", "pid": 7}),
-        _of_ranks("process_exit", "launcher", {}, value=-9),
+        _per_node("kernel", "kmsg", {"event": "oom", "name": "python", "pid": 7}),
+        _per_rank("process_exit", "launcher", {}, value=-9),
     ),
     "GPUs run out of memory": (
-        _of_ranks("rank_error", "sdk", {}, text="torch.OutOfMemoryError: CUDA out of memory."),
+        _per_rank("rank_error", "sdk", {}, text="torch.OutOfMemoryError: CUDA out of memory."),
         _EXITS,
     ),
     "the loss is not a number": (_step(3, float("nan")), _step(4, float("nan"))),
-    "the provider takes the nodes": (_of_node("reclaim", "provider", {}, value=120), _EXITS),
+    "the provider takes the nodes": (_per_node("reclaim", "provider", {}, value=120), _EXITS),
 }
 
 
@@ -155,7 +155,7 @@ class StormSite:
         self._engine = Engine(fleet, Policy(), "w1", ("w1",))
         self._council = Council(fleet, Policy(mode="act"), ("w1",))
         self._now = 1000.0
-        self._speaking = nodes
+        self._live_nodes = nodes
         self.faults: set[str] = set()
         self.vote_bytes = 0
         self.actions: list[Action] = []
@@ -169,7 +169,7 @@ class StormSite:
     def play(self, reports: Iterable[Report]) -> None:
         """Let all nodes make each report, and send their heartbeats."""
         for report in reports:
-            self._speaking = 0 if report is _silence else len(self._nodes)
+            self._live_nodes = 0 if report is _silence else len(self._nodes)
             self._second(report)
             self.wait(ROUND_SECONDS - 1)
 
@@ -183,7 +183,7 @@ class StormSite:
         for tick in range(TICKS):
             self._note(self._engine.advance(self._now))
             self._note(self._council.advance(self._now))
-            for number in range(tick, self._speaking, TICKS):
+            for number in range(tick, self._live_nodes, TICKS):
                 node = self._nodes[number]
                 signals = report(node, number, self._now) if report else ()
                 for signal in (node.signal(self._now, "heartbeat", "agent", beat), *signals):

@@ -98,9 +98,9 @@ class Block:
     def __init__(self, times: Samples) -> None:
         self._times = (times * 1000).astype(np.int64)
         self._chunks = bytearray(b"\x85\xbd\x40\xdd\x01\0\0\0")
-        self._places: dict[tuple[int, bytes], tuple[int, int, int]] = {}
+        self._stored_chunks: dict[tuple[int, bytes], tuple[int, int, int]] = {}
         #: For each course: its list of chunks in the index, the checksum of that, and its samples.
-        self._courses: list[tuple[bytes, int, int]] = []
+        self._sample_sets: list[tuple[bytes, int, int]] = []
 
     def add_course(self, values: Samples) -> int:
         """Store samples; return the number by which series refer to them."""
@@ -117,28 +117,32 @@ class Block:
                 listed.append(times + _varint(reference - before[1]))
             before = last, reference
         body = _uvarint(len(listed)) + b"".join(listed)
-        self._courses.append((body, crc32c(body), int(np.isfinite(values).sum())))
-        return len(self._courses) - 1
+        self._sample_sets.append((body, crc32c(body), int(np.isfinite(values).sum())))
+        return len(self._sample_sets) - 1
 
     def _chunk(self, at: int, values: Samples) -> tuple[int, int, int]:
         key = (at, values.tobytes())
-        if key not in self._places:
+        if key not in self._stored_chunks:
             known = np.isfinite(values)
             times = self._times[at : at + CHUNK_SAMPLES][known].tolist()
-            self._places[key] = (times[0], times[-1], len(self._chunks)) if times else (0, 0, 0)
+            self._stored_chunks[key] = (
+                (times[0], times[-1], len(self._chunks)) if times else (0, 0, 0)
+            )
             if times:
                 data = b"\x01" + _xor_chunk(times, values[known].view(np.uint64).tolist())
                 self._chunks += _uvarint(len(data) - 1) + data + struct.pack(">I", crc32c(data))
-        return self._places[key]
+        return self._stored_chunks[key]
 
     def write(self, folder: Path, series: Iterable[tuple[dict[str, str], int]]) -> int:
         """Write the series, each with the number of its course; return the number of samples."""
-        rows = sorted((sorted(labels.items()), n) for labels, n in series if self._courses[n][2])
+        rows = sorted(
+            (sorted(labels.items()), n) for labels, n in series if self._sample_sets[n][2]
+        )
         folder = folder / ULID
         (folder / "chunks").mkdir(parents=True)
         (folder / "chunks" / "000001").write_bytes(self._chunks)
         self._write_index(folder / "index", rows)
-        samples = sum(self._courses[series_index][2] for _, series_index in rows)
+        samples = sum(self._sample_sets[series_index][2] for _, series_index in rows)
         meta = {
             "ulid": ULID,
             "minTime": int(self._times[0]),
@@ -166,7 +170,7 @@ class Block:
                 for pair in [("", ""), *labels]:
                     postings.setdefault(pair, []).append(file.tell() // 16)
                 head = _uvarint(len(labels)) + b"".join(numbers[a] + numbers[b] for a, b in labels)
-                chunks, crc, _ = self._courses[series_index]
+                chunks, crc, _ = self._sample_sets[series_index]
                 crc = _joined_crc(crc32c(head), crc, len(chunks))
                 file.write(_uvarint(len(head) + len(chunks)) + head + chunks + crc.to_bytes(4))
             postings_at = file.tell()
