@@ -53,7 +53,7 @@ class Damage:
         self.chance = chance
         self.fence_before = fence_before
 
-    def _spoil(self, path: Path) -> None:
+    def _corrupt(self, path: Path) -> None:
         """Damage the bytes of a file."""
         data = bytearray(path.read_bytes())
         at = self.chance.randrange(len(data))
@@ -72,7 +72,7 @@ class Damage:
         path.unlink()  # the copies of a case share their files' contents
         path.write_bytes(data)
 
-    def _one(self, step: str, pattern: str) -> Path:
+    def _random_file(self, step: str, pattern: str) -> Path:
         return self.chance.choice(sorted((self.folder / step).glob(pattern)))
 
     def _replace(self, step: str, path: Path, data: bytes, facts=None) -> None:
@@ -95,23 +95,23 @@ class Damage:
         entry.write_text(json.dumps(table))
 
     def damaged_shard(self, step: str) -> bool:
-        self._spoil(self._one(step, "*.safetensors"))
+        self._corrupt(self._random_file(step, "*.safetensors"))
         return True
 
     def older_shard(self, step: str) -> bool:
-        path = self._one(step, "*.safetensors")
+        path = self._random_file(step, "*.safetensors")
         older = self._same_slot(path, OLDEST)
         path.unlink()
         shutil.copy(older, path)
         return True
 
     def older_shard_with_fitting_manifest(self, step: str) -> bool:
-        path = self._one(step, "*.safetensors")
+        path = self._random_file(step, "*.safetensors")
         self._replace(step, path, self._same_slot(path, OLDEST).read_bytes())
         return True
 
     def old_weights_under_a_new_step(self, step: str) -> bool:
-        path = self._one(step, "*.safetensors")
+        path = self._random_file(step, "*.safetensors")
         before = {NEWEST: BEFORE, BEFORE: OLDEST}[step]
         data = self._same_slot(path, before).read_bytes()
         self._replace(step, path, data, {"step": int(step.removeprefix("step-"))})
@@ -126,12 +126,12 @@ class Damage:
         return True
 
     def shard_of_another_job(self, step: str) -> bool:
-        path = self._one(step, "*.safetensors")
+        path = self._random_file(step, "*.safetensors")
         self._replace(step, path, self._same_slot(path, step, self.foreign).read_bytes())
         return True
 
     def not_a_number(self, step: str) -> bool:
-        path = self._one(step, "*.safetensors")
+        path = self._random_file(step, "*.safetensors")
         data = bytearray(path.read_bytes())
         (length,) = struct.unpack_from("<Q", data)
         header = json.loads(data[8 : 8 + length])
@@ -149,7 +149,7 @@ class Damage:
         return True
 
     def damaged_manifest(self, step: str) -> bool:
-        self._spoil(self.folder / step / "MANIFEST.json")
+        self._corrupt(self.folder / step / "MANIFEST.json")
         return True
 
     def manifest_of_another_step(self, step: str) -> bool:
@@ -188,9 +188,9 @@ class Damage:
 
     def damaged_fence(self, step: str) -> bool:
         if (path := self.folder / "FENCE").exists():  # a case may draw this damage twice
-            self._spoil(path)
+            self._corrupt(path)
         if self.chance.random() < 0.3 and (self.folder / "FENCE").exists():
-            self._spoil(self.folder / "FENCE.copy")
+            self._corrupt(self.folder / "FENCE.copy")
         return False
 
     def older_fence(self, step: str) -> bool:
@@ -200,7 +200,7 @@ class Damage:
         return False
 
     def damaged_entry(self, step: str) -> bool:
-        self._spoil(self._one(step, "slot-*.json"))
+        self._corrupt(self._random_file(step, "slot-*.json"))
         return False
 
     def _same_slot(self, path: Path, step: str, job: Path | None = None) -> Path:
