@@ -77,7 +77,7 @@ def attach(
         lr_scale: the optimizers use this multiple of the rate that the script or a scheduler sets.
             It is not saved, and holds for as long as the script passes it.
         peers: `address:port` -> (rank, address of its node), to find the rank that a transport
-            error blames where its address alone does not tell.
+            error blames where its address alone is ambiguous.
         place, plan: used instead of the environment and of the options above (tests, launchers).
 
     Returns:

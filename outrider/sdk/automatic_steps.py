@@ -20,7 +20,7 @@ from outrider.sdk.run import Run
 from outrider.sdk.state.optimizers import AttachedOptimizer
 from outrider.sdk.torch_patches import Patch
 
-#: Methods that get the logged figures as their first argument.
+#: Methods that get the logged metrics as their first argument.
 _LOGGERS: Final = (Patch.TRANSFORMERS_LOG, Patch.LIGHTNING_LOG, Patch.PYTORCH_LIGHTNING_LOG)
 _LOSS_NAMES: Final = ("loss", "train_loss", "train/loss", "train_loss_step")
 #: After so many runs of another optimizer, the script has left its first one for good.
@@ -70,7 +70,7 @@ class AutomaticSteps:
                     self._run.phase("idle")  # without steps it would count as hanging
                 warn_once("automatic", f"steps are not watched, training continues: {error!r}")
 
-        # Within compiled code, too, it runs as it stands.
+        # Within compiled code, too, it runs uncompiled.
         untraced: Callable[..., None] = getattr(torch, "_disable_dynamo", lambda same: same)(call)
         return untraced
 

@@ -1,4 +1,4 @@
-"""The run of a script under `outrider check-resume`: it records each step, and stops as planned.
+"""The `Run` used under `outrider check-resume`: it traces each step, and stops at a set one.
 
 A rank that stops only waits. The command kills all processes of the job at once, so that no
 launcher starts it again and no exit handler saves more than a real fault would.

@@ -1,4 +1,4 @@
-"""Let Ctrl-C wait for the end of a step whose optimizer has begun.
+"""Defer Ctrl-C until the end of a step whose optimizer update has begun.
 
 In between, the state belongs to no step, and could not be saved. A second Ctrl-C does not wait.
 """
@@ -10,7 +10,7 @@ from types import FrameType
 
 
 class DeferredInterrupt:
-    """Stands in for Python's own handler of SIGINT; a script's handler is left alone.
+    """Replaces Python's own handler of SIGINT; a script's handler is left alone.
 
     Attributes:
         pending: the training thread has to raise `KeyboardInterrupt` at the end of its step.
@@ -25,7 +25,7 @@ class DeferredInterrupt:
         self._replace(signal.default_int_handler, self._handle)
 
     def uninstall(self) -> None:
-        """Give the signal back to Python's handler."""
+        """Restore Python's handler of the signal."""
         self._replace(self._handle, signal.default_int_handler)
 
     def _replace(self, old: object, new: Callable[[int, FrameType | None], object]) -> None:

@@ -1,4 +1,4 @@
-"""One budget for what the SDK's threads and copies cost a rank's training.
+"""Limit the time that the SDK's threads and state copies take from a rank's training.
 
 The budget is `OVERHEAD_SHARE` of the time, and `FIRST_SECONDS` more. Required work is paid first:
 the side thread, and the copies for periodic snapshots. The rest is credit for optional copies,

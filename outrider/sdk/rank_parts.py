@@ -1,4 +1,4 @@
-"""Build the parts of one rank's run, and start its threads."""
+"""Construct the components that a rank's `Run` uses, and start their threads."""
 
 import contextlib
 import sys
@@ -223,7 +223,7 @@ class RankParts:
 def _find_device(
     state: TrainingState, trained: Iterable[Any], not_saved: str
 ) -> tuple[CopyDevice, str]:
-    """Return the job's device and why its state is not saved; the host's steps stand in for it."""
+    """Return the job's device and why its state is not saved; the host's steps are used instead."""
     try:
         own = [parameter for model in state.models.values() for parameter in model.parameters()]
         return device_of([*own, *trained]), not_saved

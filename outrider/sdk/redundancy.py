@@ -1,4 +1,4 @@
-"""Make sure that a rank's state survives it: by a replica, or else by copies after each step."""
+"""Keep a rank's state recoverable if the rank dies: from a replica, or from per-step copies."""
 
 import sys
 import time
@@ -29,7 +29,7 @@ class Redundancy:
         step_copier: makes copies after each step, while no other rank holds the same state.
         had_step_copier: there was one at any time.
         held: the last recorded fingerprints, by step.
-        proof: stands for them in the rank's small state.
+        proof: their digest, kept with the rank's RNG and loader state.
         is_closed: the run is ending, so no copier is started any more.
     """
 

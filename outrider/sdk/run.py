@@ -1,7 +1,7 @@
-"""`Run` and `Step`: what a training script calls after `outrider.attach`.
+"""`Run` and `Step`: the API that a training script uses after `outrider.attach`.
 
-A run is built by `RankParts`, begun by `RunStart` and followed by `StepLoop`. This module has its
-public methods, and its end.
+A run is built by `RankParts`, started by `RunStart`, and its steps are tracked by `StepLoop`. This
+module has its public methods and its shutdown.
 """
 
 import contextlib
@@ -39,7 +39,7 @@ class Run:
         place: which rank of which job this is.
         plan: the job's options.
         copier, writer: copies of the state in memory, and on disk.
-        loop: the small state around each step; for the integrations of frameworks.
+        loop: the RNG and loader state around each step; for the integrations of frameworks.
         unsaved: finds the script's objects that change and are not attached.
         changes: whether the trained parameters change.
     """
@@ -131,12 +131,12 @@ class Run:
         wait_s: float | None = None,
         samples: object = None,
     ) -> None:
-        """Report figures of the step in flight.
+        """Report metrics of the step in flight.
 
         Each is a plain number or a CPU tensor of one number. A tensor on a device is ignored: to
         read it would make the training wait here. NaN and infinity are reported like every number;
         a loss with such a value becomes the incident `job.loss_nan`. A second call in the same step
-        replaces only the figures that it names; None is the same as not naming one. Report before
+        replaces only the metrics that it names; None is the same as not naming one. Report before
         `optimizer.step()`, and the step before a NaN is saved.
 
         Args:
@@ -145,8 +145,8 @@ class Run:
             lr: learning rate; default: the optimizer's.
             tokens: processed by this rank.
             data_s: seconds this rank waited for data; default: the time in a `DataLoader`.
-            compute_s: seconds of this rank's own work; default: the forward pass of DDP, FSDP2 or
-                a stage of torch's pipelines.
+            compute_s: this rank's compute time in seconds; default: the forward pass of DDP, FSDP2
+                or a stage of torch's pipelines.
             wait_s: seconds this rank waited for others.
             samples: numbers or names of this rank's samples, for the page about a bad batch.
         """
@@ -171,7 +171,7 @@ class Run:
         self._steps.set_phase(name)
 
     def restore(self, *, after: int = -1, up_to: int = sys.maxsize) -> int | None:
-        """Load the newest sound state, before the first step. All ranks call it.
+        """Load the newest valid state, before the first step. All ranks call it.
 
         It is read from this node's memory, else from its partner's, else from disk.
 
@@ -388,7 +388,7 @@ class Step:
 
     @property
     def is_skipped(self) -> bool:
-        """Whether a replay has shown this step's batch to be bad; the same on all ranks.
+        """Whether a rerun has shown this step's batch to be bad; the same on all ranks.
 
         A script that reads it in every step allows such steps to be skipped. It then has to leave
         the step at once, with its batch fetched and without forward pass or optimizer.
@@ -396,7 +396,7 @@ class Step:
         return self._run._steps.is_skipped()
 
     def report(self, **figures: Any) -> None:
-        """Report figures of this step; see `Run.report`."""
+        """Report metrics of this step; see `Run.report`."""
         self._run.report(**figures)
 
     def __enter__(self) -> "Step":

@@ -92,7 +92,7 @@ class AgentFiles:
         inodes: (device, inode) of the two, which show whether they are new.
         previous: the copy area of this slot's last attempt; empty: there is none.
         rack, copies_at, partners: of the node, see `replicas.RankInfo`.
-        wants_figures: the site allows replays of this job.
+        wants_figures: the site allows reruns of this job.
         replay: the site's order for this attempt.
     """
 
@@ -298,7 +298,7 @@ class AgentConnection:
             report_stacks(self._path, self._training_thread)
 
     def _send(self) -> None:
-        """Send events, after the answer only: before, the agent does not know the rank."""
+        """Send events, after the answer only: before, the agent has not registered the rank."""
         self._send_pending()
         while self._connected and self._events and not self._unsent:
             self._unsent = self._events.popleft()
@@ -376,7 +376,7 @@ class SideThread(threading.Thread):
         self._has_agent_area = False
         self._partners = ("", "")
         self._copies_key = ""
-        #: The agent does not know this rank's partner yet.
+        #: The agent does not have this rank's partner yet.
         self._reconnect = False
         self._stall = StallDetector(self._limits.stall_steps, self._limits.stall_seconds)
         #: Number of the last command that was executed.
@@ -429,12 +429,12 @@ class SideThread(threading.Thread):
 
     @property
     def wants_figures(self) -> bool:
-        """Whether the agent has asked for the figures of steps that go wrong."""
+        """Whether the agent has asked for the metrics of steps that go wrong."""
         files = self._files
         return files is not None and files.wants_figures
 
     def notify_figures(self, step: int, **data: Any) -> None:
-        """Send the agent the figures around a step. For any thread."""
+        """Send the agent the metrics around a step. For any thread."""
         if self._connection is not None:
             self._connection.notify("figures", step, **data)
             self.wake.set()
@@ -739,7 +739,9 @@ class SideThread(threading.Thread):
 
     def _send_last_events(self) -> None:
         self._write_progress_page(time.monotonic())
-        if (area := self._copier.area) is not None:  # the page ends with this process and the agent
+        if (
+            area := self._copier.area
+        ) is not None:  # the progress page ends with this process and the agent
             area.memory[LAST_CELLS] = self._progress.memory[progress_page.RANK_CELLS]
         deadline = time.monotonic() + _LAST_EVENTS_SECONDS
         while self._connection is not None and time.monotonic() < deadline:

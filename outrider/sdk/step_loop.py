@@ -1,7 +1,8 @@
 """What the SDK does on the training thread in each step.
 
-It is little: a few words in shared memory, and the rank's small state (`loop_state`). The side
-thread does everything else. An error in monitoring is logged once and never stops the training.
+It is little: a few words in shared memory, and the rank's RNG and loader state (`loop_state`). The
+side thread does everything else. An error in monitoring is logged once and never stops the
+training.
 """
 
 import math
@@ -59,9 +60,10 @@ class StepLoop:
         self.in_step = False
         self.has_trained = False
         self.samples: object = None
-        #: The optimizer was captured in a graph, whose replays call no hook.
+        #: The optimizer was captured in a graph, whose launches call no hook.
         self._is_graph_captured = False
-        #: A snapshot is made of the last step, so its small state goes to the shared folder.
+        #: A snapshot is made of the last step, so its RNG and loader state goes to the shared
+        #: folder.
         self._publishes = False
         self._has_stepped = False
         self._optimizer_ran = False
@@ -197,7 +199,7 @@ class StepLoop:
             warn_once("early copy", f"error in copying, training continues: {error!r}")
 
     def is_skipped(self) -> bool:
-        """Return whether a replay has shown the batch of the step in flight to be bad."""
+        """Return whether a rerun has shown the batch of the step in flight to be bad."""
         self._parts.odd_steps.can_skip = True
         step = self._progress.finished + 1
         skipped = self._resumer.skipped if self._resumer is not None else ()
@@ -207,7 +209,7 @@ class StepLoop:
         return True
 
     def publish_state(self) -> None:
-        """Have the small state of the last step that can be saved written beside its snapshot."""
+        """Have the RNG and loader state of the last savable step written beside its snapshot."""
         self._publishes = False
         states = self._parts.states
         boundary = self._progress.boundary
@@ -245,7 +247,7 @@ class StepLoop:
             warn_once("figures", f"the figures of step {step} were not reported: {error!r}")
 
     def _observe(self, step: int) -> None:
-        """Add to a step's figures what the SDK finds out itself."""
+        """Add to a step's metrics what the SDK measures itself."""
         progress = self._progress
         work = self._compute_timer
         if not self._has_stepped:
@@ -371,8 +373,8 @@ class StepLoop:
     def _mark_state_changing(self) -> None:
         self._progress.page.moving()
         if self._redundancy.had_step_copier:
-            # After the mark: a copy that was launched until then may count as whole, also one that
-            # the training thread has given up waiting for.
+            # After the state is marked as changing: a copy that was launched until then may count
+            # as whole, also one that the training thread has given up waiting for.
             self._device.order_after_copy()
 
     def _save_before_nan(self) -> None:
@@ -394,7 +396,7 @@ class StepLoop:
             if all(
                 parameter.grad is None or _is_finite(parameter.grad) for parameter in parameters
             ):
-                return  # the script has mended them
+                return  # the script has fixed them
             self._diverged = True
             step = self._progress.boundary.step
             now = time.monotonic()
@@ -402,7 +404,7 @@ class StepLoop:
             if all(map(_is_finite, parameters)):
                 if self._parts.snapshotter.write_unordered(now):
                     self._parts.writer.wait(deadline)
-            elif self._identity.world > 1 and step >= 0:  # a replica may still be sound
+            elif self._identity.world > 1 and step >= 0:  # a replica may still be healthy
                 while newest_step(root, self._identity.job) != step and time.monotonic() < deadline:
                     time.sleep(self._options.limits.poll_seconds)
         except Exception as error:  # monitoring must not stop the training
@@ -410,7 +412,7 @@ class StepLoop:
 
 
 def _reported(metrics: tuple[float, ...], nans: int, index: int) -> float | None:
-    """Return one of a step's figures; None: it was not reported."""
+    """Return one of a step's metrics; None: it was not reported."""
     return metrics[index] if nans >> index & 1 or not math.isnan(metrics[index]) else None
 
 

@@ -1,4 +1,4 @@
-"""Every function of PyTorch and of trainers that Outrider replaces unasked, and their installer.
+"""The table of all PyTorch and trainer functions that Outrider patches, and their installer.
 
 Most are private, so another version may lack one. Then a feature is lost, and the log says which.
 A module that the script has not loaded is left alone. Hooks that PyTorch offers, and methods of the
@@ -105,7 +105,7 @@ def install(patch: Patch, wrap: Callable[[Function], Function], *, again: bool =
     """Replace a function for the life of the process; return whether it is replaced.
 
     Args:
-        wrap: gets the function, and returns what takes its place.
+        wrap: gets the function, and returns its replacement.
         again: wrap it also if this patch was installed before, for another observer.
     """
     if patch in _installed and not again:

@@ -1,1 +1,1 @@
-"""Copies from a device, and what its streams, graphs and pinned memory ask for."""
+"""Device-to-host copies, and the handling of streams, graph captures and pinned memory."""

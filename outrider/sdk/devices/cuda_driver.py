@@ -1,6 +1,6 @@
-"""Questions about CUDA events that release the interpreter's lock.
+"""Query CUDA events through the driver API, without holding the GIL.
 
-torch keeps that lock in `Event.query` and `elapsed_time` (`torch/csrc/cuda/Event.cpp`). While one
+torch holds the GIL in `Event.query` and `elapsed_time` (`torch/csrc/cuda/Event.cpp`). While one
 waits for a lock of the driver, no thread acts on a signal, an order or a time limit. ctypes
 releases it. The driver's calls are used, since the runtime's would open a context on device 0.
 """

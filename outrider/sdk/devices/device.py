@@ -1,4 +1,4 @@
-"""Copies of tensors into the copy area: directly on the CPU, on a GPU by a separate stream.
+"""Copy tensors into the shared-memory copy area: directly on CPU, on a side stream on GPU.
 
 The training thread runs ahead of a GPU: a step that Python calls finished may still wait behind a
 hung collective. An event recorded at the end of each step shows it; only when the event has passed
@@ -38,7 +38,7 @@ _MODULE_CALLS: Final = ("Event", "Stream", "current_stream", "device", "stream")
 
 
 class Mark:
-    """A place in a stream of each device. No device is asked while a graph is captured."""
+    """An event in a stream of each device. No device is queried while a graph is captured."""
 
     def __init__(self, events: Iterable[tuple["_CopyStream", Any]]) -> None:
         self._events = list(events)
@@ -64,7 +64,7 @@ class Mark:
         return True
 
     def seconds_since(self, earlier: "Mark") -> float:
-        """Return the devices' longest time between two marks that have passed; NaN: unknown."""
+        """Return the devices' longest time between two events that have passed; NaN: unknown."""
         # A kind of device need not be able to time its events.
         with graph_captures.held_off() as is_free, contextlib.suppress(RuntimeError, ValueError):
             if is_free:
@@ -97,7 +97,7 @@ class CopyDevice(Protocol):
         ...
 
     def mark(self, *, timed: bool = True) -> Mark:
-        """Mark the end of what the training thread has queued; one without a time costs less."""
+        """Record an event after the training thread's queued work; an untimed one costs less."""
         ...
 
     def is_capturing(self) -> bool:

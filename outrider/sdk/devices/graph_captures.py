@@ -1,7 +1,8 @@
-"""Keep the SDK's calls to a device out of the capture of a graph.
+"""Keep the SDK's device calls from running during a CUDA graph capture.
 
-In the default mode `global`, a query or a wait of any thread spoils a capture. torch cannot say
-whether another thread captures, so `capture_begin` and `capture_end` of its graphs are wrapped.
+In the default mode `global`, a query or a wait of any thread invalidates a capture. torch cannot
+report whether another thread captures, so `capture_begin` and `capture_end` of its graphs are
+wrapped.
 Source: `cudaThreadExchangeStreamCaptureMode` in `cuda_runtime_api.h`.
 """
 

@@ -1,4 +1,4 @@
-"""Pin a copy area, so that a device can copy into it while the host goes on.
+"""Pin the copy area's host memory, so that device-to-host copies are asynchronous.
 
 A thread of its own makes both calls. A failed call stays the last error of its thread, whose next
 kernel launch would raise it; and the thread that drops the area must not wait for a GPU. torch has
@@ -15,7 +15,7 @@ from typing import Any, Final
 from outrider.protocol.area import CopyArea
 from outrider.sdk.devices import graph_captures
 
-#: Copies go on without pinned memory if pinning takes longer: it may wait for a hung device.
+#: Copies continue without pinned memory if pinning takes longer: it may wait for a hung device.
 _PIN_SECONDS_MAX: Final = 30.0
 #: `cudaHostRegisterPortable`: the memory is pinned for all devices of the process.
 _PORTABLE: Final = 1

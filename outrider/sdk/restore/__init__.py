@@ -1,1 +1,1 @@
-"""Restoring: which state a start loads, whether it is this run's, and what is lost."""
+"""Restoring: choose the state to load, check that it is this run's, and report lost steps."""

@@ -1,4 +1,4 @@
-"""Let the ranks of a job agree on numbers while they restore."""
+"""Small all-reduce helpers with which the ranks agree on values during a restore."""
 
 from collections.abc import Sequence
 
@@ -22,7 +22,7 @@ def extremes(value: int, world: int) -> tuple[int, int]:
 
 
 def highest(values: Sequence[int], world: int) -> list[int]:
-    """Return the highest of all ranks' values at each place."""
+    """Return the highest of all ranks' values at each index."""
     import torch
     import torch.distributed as dist
 

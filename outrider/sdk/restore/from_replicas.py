@@ -1,4 +1,4 @@
-"""Hand a state in memory to the ranks that lack it, from ranks that held the same one.
+"""Send an in-memory state copy from a replica to the ranks that have lost theirs.
 
 This needs no snapshot, so it works while the shared folder is full. Replicas are known from the
 fingerprints that the ranks recorded last (`outrider.snapshots.replicas`).

@@ -1,4 +1,4 @@
-"""Say at a start which steps are lost, and why."""
+"""Log at start-up which training steps were lost, and why."""
 
 from outrider.sdk.log import info, warn_once
 from outrider.sdk.restore.collectives import extremes
@@ -13,7 +13,7 @@ from outrider.snapshots.run_record import RunRecord, read_record
 def report_start(
     identity: RankIdentity, states: RankStates, next_step: int, why: str, *, together: bool
 ) -> bool:
-    """Log on slot 0 how far the job goes back; return whether the run was finished.
+    """Log on slot 0 how far the job rolls back; return whether the run was finished.
 
     Args:
         next_step: with which this start begins.

@@ -1,4 +1,4 @@
-"""What a rank resumes with when its job has another number of ranks than the snapshot's."""
+"""Adapt a rank's restored state when the world size differs from the snapshot's."""
 
 import hashlib
 from fractions import Fraction

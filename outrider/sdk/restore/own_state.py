@@ -1,4 +1,4 @@
-"""Put together what a rank resumes with: a shard, which may be a replica's, and its own state."""
+"""Assemble a rank's resume state: a shard, possibly a replica's, and its RNG and loader state."""
 
 from outrider.sdk.log import warn_once
 from outrider.sdk.restore.collectives import extremes, has_process_group, on_all_ranks

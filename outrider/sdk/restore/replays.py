@@ -1,7 +1,7 @@
-"""The site's order to run steps again or to skip them, as the ranks of a new attempt follow it.
+"""Follow the site's order to rerun or skip training steps in a new attempt of the job.
 
-Agents pass the order on. A node may not have got it, so the ranks take the newest that any has.
-An agent keeps an order for good, so the job's folder says which one has been dealt with.
+Agents pass the order on. A node may not have got it, so the ranks take the newest that any has. An
+agent keeps an order permanently, so the job's folder records which one was carried out.
 """
 
 from collections.abc import Sequence
@@ -25,7 +25,7 @@ _SKIPS_MAX: Final = 16
 
 
 class ReplayOrder(NamedTuple):
-    """An order to go back to before step `first`; see `outrider.protocol.wire.ReplayPlan`."""
+    """An order to roll back to before step `first`; see `outrider.protocol.wire.ReplayPlan`."""
 
     fence: int
     first: int
@@ -81,7 +81,7 @@ class Replays:
             return ReplayRecord(0, [])
 
     def begin(self, step: int) -> None:
-        """Follow the order, now that all ranks have gone back to this step."""
+        """Follow the order, now that all ranks have rolled back to this step."""
         order = self.order
         assert order is not None
         if order.skips:
@@ -90,7 +90,7 @@ class Replays:
         self._settle(f"by the site's order, steps {order.first} to {order.last} are {what}", step)
 
     def decline(self) -> None:
-        """Note that the job cannot go back as it was ordered to."""
+        """Note that the job cannot roll back as it was ordered to."""
         assert self.order is not None
         self._settle(f"the job cannot roll back to before step {self.order.first}: no replay", None)
 

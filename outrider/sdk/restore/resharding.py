@@ -1,8 +1,8 @@
 """Load the snapshot of a data-parallel job on another number of ranks.
 
 A rank begins with one old rank's shard, which has all that is not sharded. For each sharded tensor,
-torch's distributed checkpoint planner says which pieces of the old parts make up its new one. Only
-those pieces are read, so a rank opens a few shards however many the snapshot has.
+torch's distributed checkpoint planner computes which pieces of the old parts make up its new one.
+Only those pieces are read, so a rank opens a few shards however many the snapshot has.
 """
 
 import contextlib

@@ -3,8 +3,8 @@
 1. Copies in memory, if every rank has one of a step that is newer than all snapshots: the ranks
    were lost together, or the storage failed. A rank asks its own node first, then its partners.
 2. Such copies of a replica, for the ranks that have none (`from_replicas`).
-3. The newest sound snapshot. A shard is read from disk only if neither node has the same bytes.
-4. The newest sound snapshot of the archive, if the shared folder has none.
+3. The newest valid snapshot. A shard is read from disk only if neither node has the same bytes.
+4. The newest valid snapshot of the archive, if the shared folder has none.
 """
 
 import contextlib
@@ -121,7 +121,7 @@ class StateFinder(contextlib.ExitStack):
         self._sets: Sequence[SnapshotSet] = ()
         self._archived_steps: list[int] = []
         self._last = Holders()
-        # A first attempt may be meant to go back, after someone removed the newest snapshots.
+        # A first attempt may be meant to roll back, after someone removed the newest snapshots.
         if identity.attempt > 1 and len(self._slots) == 1:
             self._last = read_holders(self._folder, LAST_HOLDERS, slot=identity.slot)
             self._copies = _copies_in((previous, identity.copies), identity)
@@ -134,7 +134,7 @@ class StateFinder(contextlib.ExitStack):
         )
 
     def find(self, limit: int = sys.maxsize) -> SavedState | None:
-        """Return the newest sound state up to step `limit`; None: nothing was ever saved.
+        """Return the newest valid state up to step `limit`; None: nothing was ever saved.
 
         All ranks return the same step. Collective, if there is a process group.
 
@@ -187,7 +187,7 @@ class StateFinder(contextlib.ExitStack):
         return valid.step in steps
 
     def later_steps(self, limit: int) -> list[int]:
-        """Return the steps after `limit` that this rank knows of in any place, oldest first."""
+        """Return the steps after `limit` that this rank has found anywhere, oldest first."""
         steps = {saved.step for saved in self._sets} | {saved.step for saved in self._copies}
         return sorted(step for step in steps.union(self._archived_steps) if step > limit)
 
@@ -202,7 +202,7 @@ class StateFinder(contextlib.ExitStack):
         except StaleFenceError:
             raise
         except SnapshotError:
-            pass  # the listing says so, and which snapshots are trusted then
+            pass  # the listing reports that, and which snapshots are trusted then
         found = usable_sets(self._root, self._identity.job, slot=_only_slot(self._identity))
         if found.fence_damage:
             warn_once("fence damage", found.fence_damage)
@@ -242,14 +242,14 @@ class StateFinder(contextlib.ExitStack):
             steps = range(steps.start, min(copy.step, steps.stop - 1))
 
     def _in_memory(self, steps: range) -> SavedState | None:
-        """Return the newest sound copy that the last attempt made after one of these steps."""
+        """Return the newest valid copy that the last attempt made after one of these steps."""
         is_alone = self._identity.world == 1  # then no other rank's copy has to match
         series = None if is_alone else self._last.series
         copies = self._copies_of(steps) if self._last.copied or is_alone else ()
         return next((copy for copy in copies if self._is_usable(copy, series)), None)
 
     def _is_usable(self, copy: SavedState, series: str | None) -> bool:
-        """Return whether a copy is this rank's, fits and is sound. `series` None: of any."""
+        """Return whether a copy is this rank's, fits and is valid. `series` None: of any."""
         assert self._facts is not None and isinstance(copy.shard, memoryview)
         try:
             facts = read_facts(copy.shard)
@@ -334,7 +334,7 @@ class StateFinder(contextlib.ExitStack):
             self._notify("failed", step, why, cause="restore")
 
     def _same_in_memory(self, snapshot: SnapshotSet) -> SavedState | None:
-        """Return a sound copy with the bytes of this slot's shard, or that was compared with it."""
+        """Return a valid copy with the bytes of this slot's shard, or that was compared with it."""
         slot = self._identity.slot
         shard = snapshot.shard(slot)
         for copy in self._copies_of(range(snapshot.step, snapshot.step + 1)):
@@ -452,7 +452,7 @@ def _copies_in(files: Iterable[SharedFile], identity: RankIdentity) -> list[Save
 
 
 def newest_sound_step(identity: RankIdentity, previous: SharedFile = "") -> int | None:
-    """Return the step of the newest sound snapshot, before there is a state to load it into.
+    """Return the step of the newest valid snapshot, before there is a state to load it into.
 
     For a single process, a copy in its launcher's area or in the agent's, `previous`, counts too.
 

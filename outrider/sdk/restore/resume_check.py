@@ -1,6 +1,6 @@
-"""Check that a job continues where it stopped, after a sound snapshot was loaded.
+"""Check that a job continues where it stopped, after a valid snapshot was loaded.
 
-Sound bytes can still give another model: the code has changed, a part of the state was not
+Intact bytes can still give another model: the code has changed, a part of the state was not
 attached, or an optimizer converted what it loaded. Three things are compared with what was
 recorded: the loaded tensors, the output for a fixed batch, and the first loss.
 """
@@ -18,7 +18,8 @@ from outrider.snapshots.shard import ShardLayout
 
 #: Relative difference that other kernels or another GPU may cause in 16-bit arithmetic.
 TOLERANCE: Final = 0.02
-#: Losses before a snapshot that are kept with it; fewer than half as many say nothing.
+#: Losses before a snapshot that are kept with it; fewer than half as many are not enough to
+#: compare.
 _LOSSES: Final = 16
 #: How far the first loss may be above the highest of them: share of it, and times their range.
 _LOSS_SHARE: Final = 0.2

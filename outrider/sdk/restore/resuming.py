@@ -1,4 +1,4 @@
-"""The start of a run: load the saved state if it is this run's, check it, and say what is lost."""
+"""Resume a run: load the saved state if it is this run's, verify it, and log lost steps."""
 
 import contextlib
 import sys
@@ -80,7 +80,7 @@ class Resumer:
         self.skipped: list[tuple[int, int]] = []
         #: Digest of the restored state's newest fingerprint: equal on ranks that hold the same.
         self.proof = proof_of({})
-        #: The first step that went wrong, if the job goes back to before it.
+        #: The first step that went wrong, if the job rolls back to before it.
         self._wrong_step: int | None = None
         #: The script's `up_to`, if the job had come further.
         self._up_to: int | None = None
@@ -94,12 +94,12 @@ class Resumer:
         *,
         rolls_back: bool = False,
     ) -> SavedState | None:
-        """Load the newest sound state if it is of one of these steps. Collective.
+        """Load the newest valid state if it is of one of these steps. Collective.
 
         Args:
             facts: of this rank; None: its state is not saved.
             previous: the agent's copy area of the last attempt.
-            order: of a replay, if this rank's agent has one.
+            order: of a rerun, if this rank's agent has one.
             rolls_back: the script has chosen the last of `steps`, and gives up later ones.
 
         Raises:
@@ -108,7 +108,7 @@ class Resumer:
         identity = self._identity
         assert identity.root is not None
         began = time.monotonic()
-        if identity.run > 1 and identity.slot == 0:  # a scheduler knows the first run's folder only
+        if identity.run > 1 and identity.slot == 0:  # a scheduler has the first run's folder only
             with contextlib.suppress(OSError):
                 raise_fence(identity.root, identity.job, identity.fence)
         reruns = Replays(identity, job_folder(identity.root, identity.job), order)
@@ -184,7 +184,7 @@ class Resumer:
         return saved
 
     def _find(self, finder: StateFinder, reruns: Replays, steps: range) -> SavedState | None:
-        """Return the newest sound state, or the one that a replay goes back to. Collective."""
+        """Return the newest valid state, or the one that a rerun rolls back to. Collective."""
         order = reruns.order
         # A caller that names its last step has prepared its data for that one.
         if order is not None and (steps.stop > sys.maxsize or steps.stop <= order.first):
@@ -245,10 +245,10 @@ class Resumer:
         return self._recorded_step() >= 0
 
     def retire_later(self, step: int) -> None:
-        """Give up the snapshots after `step`, if the script went back. Call it as training begins.
+        """Give up the snapshots after `step` if the script rolled back. Call it as training begins.
 
-        The next start would restore them, and they would take the places of the new ones. A script
-        that only evaluates an earlier state does not come here.
+        The next start would restore them, and they would displace the new ones. A script that only
+        evaluates an earlier state does not come here.
         """
         identity = self._identity
         if self._up_to is None or identity.slot != 0:
@@ -269,7 +269,7 @@ class Resumer:
             warn_once("going back", f"a later start may resume from the wrong step: {error}")
 
     def report(self, next_step: int, why: str, *, together: bool = False) -> None:
-        """Say, once, how many steps are lost by beginning with this one."""
+        """Log, once, how many steps are lost by beginning with this one."""
         if not self._reported:
             self._reported = True
             self.was_finished = report_start(
@@ -278,7 +278,7 @@ class Resumer:
             self.was_finished &= self._up_to is None
 
     def _report_unknown_loss(self, saved: SavedState) -> None:
-        """Say that the archive may be behind, where no record tells how far the job had come."""
+        """Warn that the archive may be behind, where no record shows how far the job had come."""
         is_last = saved.snapshot is not None and saved.snapshot.manifest["cause"] == FINAL
         if not (is_last or self.has_trained_before()):
             info(

@@ -1,4 +1,4 @@
-"""Upload periodic snapshots and a run's last one to the archive, beside the training.
+"""Upload periodic snapshots and a run's final one to the archive, in the background.
 
 Each rank uploads its own shard. Uploads may be slower than snapshots, and all ranks must leave out
 the same ones: slot 0 marks the newest in the shared folder whenever the last upload is complete.

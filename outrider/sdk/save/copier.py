@@ -1,13 +1,14 @@
-"""Copies of the training state in memory, beside the training or between two steps.
+"""Copy the training state into host memory, in the background or between two steps.
 
-A copy needs no collective, and no lock that the training thread would wait for. The motion mark is
-read before and after: if the optimizer changed the state meanwhile, the copy is made again. Both
-halves of the copy area hold complete copies most of the time. The half that is being written to
-disk is never overwritten, nor is the newest copy otherwise. Changes that no optimizer has announced
-are found by the step's stamp (`outrider.sdk.state.stamp`), and the copy is refused.
+A copy needs no collective, and no lock that the training thread would wait for. The progress page's
+`motion` counter is read before and after: if the optimizer changed the state meanwhile, the copy is
+made again. Both halves of the copy area hold complete copies most of the time. The half that is
+being written to disk is never overwritten, nor is the newest copy otherwise. Changes that no
+optimizer has announced are found by the step's stamp (`outrider.sdk.state.stamp`), and the copy is
+refused.
 
-A doubted step (`device_steps`) is copied like every other by a rank that copies each step, but its
-half stays labelled `writing` until a later step has vouched for it.
+An unverified step (`device_steps`) is copied like every other by a rank that copies each step, but
+its half stays labelled `writing` until a later step has verified it.
 """
 
 import contextlib
@@ -44,7 +45,7 @@ from outrider.snapshots.shard import ShardLayout, StateDict
 _DATA_TEXT_MAX: Final = 4096
 #: Pause between two attempts while the optimizer runs: its step takes milliseconds.
 _CHANGING_PAUSE_SECONDS: Final = 0.002
-#: Attempts to copy a step that a device still holds, while the host goes on.
+#: Attempts to copy a step that a device still holds, while the host continues.
 _ATTEMPTS: Final = 8
 #: The training thread waits for a device for this time, and for that of some steps.
 _DEVICE_SECONDS: Final = 30.0
@@ -82,7 +83,8 @@ class Copier:
 
     Args:
         state: what is copied.
-        progress: gives the motion mark (odd: the state is changing) and the last step boundary.
+        progress: gives the `motion` counter (odd: the state is changing) and the last step
+            boundary.
         device: how tensors are copied.
         steps: which of them the device holds.
         facts: describes this rank, for the entry beside a shard.
@@ -126,7 +128,7 @@ class Copier:
         self._buffers: dict[int, set[tuple[str, int, int]]] = {}
         self._layouts = LayoutCache()
         self._targets: dict[int, TargetCache] = {}
-        #: The last copy that is complete, but of a doubted step.
+        #: The last copy that is complete, but of an unverified step.
         self._doubted: Label | None = None
         self.requested = ""
         self._request_done = threading.Event()
@@ -141,7 +143,7 @@ class Copier:
     def last_step(self) -> int:
         """The newest step that a copy can have: the device's, where that runs behind the host."""
         newest = None
-        with contextlib.suppress(SnapshotError):  # the attempt to copy says that it is broken
+        with contextlib.suppress(SnapshotError):  # the attempt to copy reports that it is broken
             newest = self.steps.newest_trusted()
         return self._progress.boundary.step if newest is None else newest
 
@@ -365,7 +367,7 @@ class Copier:
         self._pinned[half] = self._pinned.get(half, 0) + 1
 
     def pin_copy(self, label: Label) -> CopyArea | None:
-        """Pin a copy's half and return its area; None: a newer copy is taking its place."""
+        """Pin a copy's half and return its area; None: a newer copy is replacing it."""
         with self._pin_lock:
             if self._area is None or self._begun_ns.get(label.half) != label.taken_ns:
                 return None
@@ -539,7 +541,7 @@ class Copier:
         return whole
 
     def _accept_unverified(self) -> None:
-        """Label the copy of a doubted step as whole if it is trusted now. Under the lock."""
+        """Label the copy of an unverified step as whole if it is trusted now. Under the lock."""
         label = self._doubted
         if label is not None and self.steps.trusts(label.step):
             self._doubted = None
@@ -569,7 +571,7 @@ class Copier:
                         self._lock.release()
 
     def note_stall(self) -> None:
-        """Doubt the steps that a device ends from now on, in a job that has collectives."""
+        """In a job with collectives, treat steps that a device ends from now on as unverified."""
         dist = sys.modules.get("torch.distributed")  # a script need not use torch
         if dist is not None and dist.is_available() and dist.is_initialized():
             with contextlib.suppress(SnapshotError):  # nothing is copied from a broken device

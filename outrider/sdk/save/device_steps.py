@@ -1,13 +1,13 @@
-"""Which of the steps that the host has queued a device holds, and whether it can be trusted.
+"""Track which queued step a GPU's memory holds, and whether that state can be trusted.
 
 With NCCL the host passes `optimizer.step()` while its device hangs in the all-reduce before it. Two
-marks in the device's stream tell what memory holds: one at the end of a step, and one before the
+events in the device's stream show what memory holds: one at the end of a step, and one before the
 next optimizer. Between them the state is that step's, whatever the host has done since.
 
 After an abort NCCL's kernels return, and the queued optimizer runs on partial sums. That looks like
-a step that took long. So a step that ends after a stall is doubted until a later one, which was
-queued after the device had ended it, has ended too: an aborted group refuses new collectives.
-An error of the network can cause an abort without a stall. PyTorch's watchdog records it before it
+a step that took long. So a step that ends after a stall is unverified until a later one, which was
+queued after the device had ended it, has ended too: an aborted group refuses new collectives. An
+error of the network can cause an abort without a stall. PyTorch's watchdog records it before it
 aborts (`ProcessGroupNCCL::getError`), so a step that ends after that is never trusted.
 """
 
@@ -59,7 +59,9 @@ class _UnverifiedSteps(NamedTuple):
 
 
 class DeviceSteps:
-    """The last steps in which the optimizer ran. On the CPU it records and doubts nothing.
+    """The last steps in which the optimizer ran.
+
+    On the CPU it records nothing, and no step is unverified.
 
     Attributes:
         can_be_left: the last step could be copied after the host had left it.
@@ -85,10 +87,10 @@ class DeviceSteps:
         self._steps.append(_Step(number, ended, self._ended_before))
 
     def catch_up(self, durations_ns: Callable[[], Sequence[int]]) -> None:
-        """After a stall, let the device end the host's last step, so that the next vouches for it.
+        """After a stall, let the device end the host's last step, so that the next verifies it.
 
-        Call it between two steps. A host that stayed ahead would prolong the doubt by as many
-        steps, and ranks that saw no stall would replace the last copy that all have.
+        Call it between two steps. A host that stayed ahead would leave as many more steps
+        unverified, and ranks that saw no stall would replace the last copy that all have.
         """
         if (unverified := self._unverified) is None or self._ended_before >= unverified.in_flight:
             return
@@ -100,7 +102,7 @@ class DeviceSteps:
         self._ended_before = self._newest_ended()
 
     def state_changes(self, boundary: Boundary) -> None:
-        """Mark that the optimizer's kernels follow; keep what it changes on the host at once."""
+        """Record that the optimizer's kernels follow; keep what it changes on the host at once."""
         last = self._steps[-1] if self._steps else None
         if last is None or last.touched is not None or last.number != boundary.step:
             return
@@ -177,7 +179,7 @@ class DeviceSteps:
                     )
 
     def note_stall(self, in_flight: int | None) -> None:
-        """Doubt what ends from now on, if the device may be waiting for another rank.
+        """Treat later steps as unverified, if the device may be waiting for another rank.
 
         Args:
             in_flight: the step that the host is in; None: it is between two.

@@ -1,4 +1,4 @@
-"""Save the last step without an order: after SIGTERM, or when the rank has lost its peers."""
+"""Save the last step on the rank's own initiative: after SIGTERM, or when its peers are lost."""
 
 from outrider.sdk.save.snapshotter import RankContext, Snapshotter
 

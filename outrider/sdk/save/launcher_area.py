@@ -1,4 +1,4 @@
-"""The copy area of a rank that has none from an agent, and the memory for it.
+"""Allocate the copy area (memory for state copies) of a rank that gets none from an agent.
 
 `outrider run` keeps one file for all attempts: a new one reads the copies of the last, and then
 writes over them. Without that, the file is the rank's own. Memory is claimed from the node's budget

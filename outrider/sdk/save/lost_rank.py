@@ -1,4 +1,4 @@
-"""Write the last copies of a rank that was lost, for the snapshot of the other ranks.
+"""Write a dead rank's in-memory copies to disk, to complete the other ranks' snapshot.
 
     python -m outrider.sdk.save.lost_rank '{"copy": 3, "root": "/snapshots", ..}'
 
@@ -22,7 +22,7 @@ from typing import Final
 from outrider.errors import OutriderError
 from outrider.protocol.area import EACH_STEP, CopyArea
 
-#: Snapshots are pruned by the ranks that trained, which know how many to keep.
+#: Snapshots are pruned by the ranks that trained, which have the setting of how many to keep.
 _KEEP_ALL: Final = sys.maxsize
 _POLL_SECONDS: Final = 0.05
 

@@ -1,4 +1,4 @@
-"""The memory that the ranks of a node take for copies, counted over all of them.
+"""Share one node-wide memory budget for state copies among the ranks of a node.
 
 A job's copies may have half of the memory that would be free without them. The ranks of a stalled
 job all ask at the same moment, before any has allocated a page. So each records its claim in a
@@ -128,7 +128,7 @@ def _try_lock(file: io.FileIO) -> bool:
 
 
 def local_ranks() -> int:
-    """Return the ranks on this node; those of a usual one if the launcher does not say."""
+    """Return the ranks on this node; those of a usual one if the launcher gives no number."""
     for name in ("LOCAL_WORLD_SIZE", "SLURM_NTASKS_PER_NODE"):
         if (text := os.environ.get(name, "")).isdecimal():
             return max(1, int(text))

@@ -1,4 +1,4 @@
-"""Periodic snapshots: copied by the training thread between two steps, written beside it.
+"""Periodic snapshots: copied between two steps, and written to disk in the background.
 
 The training waits for the copy in memory, not for the disk. One rank for each different state
 writes, and all must save the same step. So for an interval in seconds slot 0 announces steps, with
@@ -132,7 +132,7 @@ class PeriodicSnapshots:
         return time.monotonic() - self._saved_at >= min(self._seconds, AUTO_SECONDS_MIN)
 
     def is_common(self, step: int) -> bool:
-        """Return whether all ranks know that this step is saved. Once for each step."""
+        """Return whether all ranks agree that this step is saved. Once for each step."""
         announced = self._context.holders.found.schedule.after(self._seen)
         self._seen = step
         return step >= min(self._due_step, announced)

@@ -104,7 +104,8 @@ class Snapshotter:
     def copy(self, cause: str, incident: str = "") -> Label | None:
         """Return a complete copy of the last finished step.
 
-        None: there is nothing to save, the step is doubted, or it failed and the agent knows.
+        None: there is nothing to save, the step is unverified, or it failed and the agent was
+        notified.
         """
         if self._nothing_to_save():
             return None
@@ -193,7 +194,7 @@ class Snapshotter:
             self._handle(result)
 
     def report_writing(self, now: float, *, agent_keeps_copies: bool = False) -> None:
-        """Let launcher and site know of a snapshot that makes progress: they wait for it."""
+        """Notify launcher and site of a snapshot that makes progress: they wait for it."""
         for request in self._context.writer.progressing():
             if request.number > 0 and now >= self._report_at:
                 self._report_at = now + _REPORT_SECONDS

@@ -1,11 +1,11 @@
 """Copy the state after every step, for ranks whose state no other rank has.
 
-The copy goes into memory of the node's agent or launcher, and survives the rank. It is made beside
-the next forward and backward pass, which only read parameters and moments; `before_optimizer` waits
-for its end, on a GPU for its launch only. The rank's budget (`outrider.sdk.overhead`) pays for
-the waits of the host, those of the device, and this thread's Python time beside a GPU. A copy that
-it cannot pay for is left out. Several ranks also agree to copy every 2, 4, 8, .. steps, so that
-they have copies of the same steps.
+The copy goes into memory of the node's agent or launcher, and survives the rank. It is made
+concurrently with the next forward and backward pass, which only read parameters and moments;
+`before_optimizer` waits for its end, on a GPU for its launch only. The rank's budget
+(`outrider.sdk.overhead`) pays for the waits of the host, those of the device, and this thread's
+Python time beside a GPU. A copy that it cannot pay for is left out. Several ranks also agree to
+copy every 2, 4, 8, .. steps, so that they have copies of the same steps.
 
 On a device a copy begins when the device has finished the step, so a step that hangs costs no older
 copy. A host that is ahead does not wait for that if a forward and a backward pass leave ample time
@@ -39,7 +39,7 @@ _NEWEST: Final = 0.2
 
 
 class _Request(NamedTuple):
-    """`copying` is held until the optimizer may go on; an `Event` would cost the training more."""
+    """`copying` is held until the optimizer may run; an `Event` would cost the training more."""
 
     step: int
     copying: threading.Lock

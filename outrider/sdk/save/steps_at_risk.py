@@ -1,4 +1,4 @@
-"""How many finished steps a fault would cost now, as far as this rank's state is concerned.
+"""Compute how many finished steps of this rank's state a fault would lose right now.
 
 The job loses as many as its worst rank. A state that another rank holds and saves counts there.
 """
@@ -9,7 +9,7 @@ from outrider.sdk.state.state_check import StateHolders
 
 
 class NewestSteps(NamedTuple):
-    """The newest step of a rank's state in each place; -1: none.
+    """The newest step of a rank's state in each storage tier; -1: none.
 
     Attributes:
         finished: on its device.
@@ -44,6 +44,6 @@ def steps_at_risk(
         return StepsAtRisk(since(), since())
     if world == 1 or slot in found.copied:
         return StepsAtRisk(since(newest.on_node), since(newest.on_partner))
-    # Only the first of equal ranks writes snapshots, and knows the newest.
+    # Only the first of the ranks with the same state writes snapshots, and tracks the newest.
     is_covered = has_other_nodes or slot not in holders.writers()
     return StepsAtRisk(0, 0 if is_covered else since())

@@ -1,10 +1,10 @@
-"""Write the copies that a launcher holds, when it is stopped and a rank does not save by itself.
+"""Write a launcher's in-memory copies to disk when it is stopped and a rank cannot save.
 
     python -m outrider.sdk.save.stopped_node '{"copies": [[0, "/proc/7/fd/9"]], "root": .., ..}'
 
-Such a rank may wait for a hung driver with the interpreter's lock held. Its copies would end with
-the launcher. The shards join those that the other ranks write after SIGTERM, under the attempt's
-own fence. Nothing is waited for: whoever writes the last shard of a step completes the snapshot.
+Such a rank may wait for a hung driver with the GIL held. Its copies would end with the launcher.
+The shards join those that the other ranks write after SIGTERM, under the attempt's own fence.
+Nothing is waited for: whoever writes the last shard of a step completes the snapshot.
 
 It prints an empty line whenever it makes progress, and its result as one line for the operator. It
 needs no torch.

@@ -280,7 +280,7 @@ def _is_published(entry: ShardEntry, data: memoryview, spec: SnapshotSpec) -> bo
 
 
 def check_finite(entry: ShardEntry, data: memoryview) -> None:
-    """Refuse a state with NaN or infinity: it would replace a sound snapshot.
+    """Refuse a state with NaN or infinity: it would replace a valid snapshot.
 
     Raises:
         NotFiniteError: the step's loss or a parameter is not a finite number.

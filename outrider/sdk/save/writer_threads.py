@@ -51,9 +51,8 @@ class WriteResult:
     Attributes:
         reason: `fenced` (a newer attempt has replaced this one), `different_state` (the ranks do
             not hold the same state, so none can replace another), `unknown_replica` (it is not
-            known whether they do), `not_finite` (a loss or a
-            parameter is NaN or infinite), `left_out` (another rank doubts the step), or empty:
-            storage or time.
+            known whether they do), `not_finite` (a loss or a parameter is NaN or infinite),
+            `left_out` (another rank has not verified the step), or empty: storage or time.
     """
 
     request: WriteRequest
@@ -100,7 +99,7 @@ class SnapshotWriter:
         )
 
     def progressing(self) -> list[WriteRequest]:
-        """Return the requests that are being written and make progress; tell the launcher."""
+        """Return the requests that are being written and make progress; notify the launcher."""
         now = time.monotonic()
         found = [
             progress.request for progress in list(self._progress.values()) if now < progress.until

@@ -1,1 +1,1 @@
-"""What is saved: parameters, optimizers, generators, small objects and the place in the data."""
+"""The saved state: parameters, optimizers, RNGs, small objects and the data loader's position."""

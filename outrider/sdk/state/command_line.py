@@ -4,7 +4,7 @@ Any argument may hold a secret, so a snapshot has salted digests only. Each argu
 its text without the parts that may be credentials, and a short one of all of it. A difference in
 the first is another run. A difference in the second alone is a rotated credential.
 
-What may be a credential is told by its form, under any name: text that is not made of words,
+What may be a credential is recognized by its form, under any name: text that is not made of words,
 numbers and paths, and the user and password in a URL. The last word of a name counts too.
 """
 

@@ -1,4 +1,4 @@
-"""Count the batches of a loader that has a position but is not torchdata's, such as litdata's.
+"""Count the batches of a stateful data loader other than torchdata's, such as litdata's.
 
 Restored after its last batch, one such loader yields nothing, and another begins its next pass at
 once. `Run.epochs` repeats the saved epoch, so the second kind would train one epoch too many.

@@ -1,4 +1,4 @@
-"""Find the batches that a loop has fetched, but not trained on yet.
+"""Track the batches that a training loop has prefetched, but not trained on yet.
 
 A loop that fetches ahead takes more batches up to the end of its first step than in each later one,
 and does so again after a restart. So the position to save is that before those batches.
@@ -38,7 +38,7 @@ class FetchedAhead:
         depth: batches that the loop is ahead; None: not known yet.
         per_step: batches that a step trains on; 0: not known.
         is_sure: the counts agree on `depth`.
-        unused: the place before each batch that no finished step has trained on.
+        unused: the loader's position before each batch that no finished step has trained on.
     """
 
     def __init__(self, depth: int | None = None, per_step: int = 0, is_sure: bool = False) -> None:

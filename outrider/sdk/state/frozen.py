@@ -1,4 +1,4 @@
-"""Small values as bytes, fast enough for every step: 2 KB take a few microseconds.
+"""Serialize small values to bytes, fast enough for every step: 2 KB take a few microseconds.
 
 The format is pickle's, restricted to plain values, and to tensors and arrays in the CPU's memory.
 Reading it imports nothing and calls only what `_KNOWN` lists.

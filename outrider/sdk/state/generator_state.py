@@ -1,4 +1,4 @@
-"""Random generators that a script has made for itself, as objects with a `state_dict`."""
+"""Wrap a script's own random generators as objects with a `state_dict`."""
 
 from typing import Any, Final
 

@@ -82,7 +82,7 @@ def scaled(position: StateDict, factor: Fraction) -> StateDict | None:
     """Return the position after `factor` times as many batches, rounded down; None: unknown.
 
     When ranks take turns in one order of the samples, as with `DistributedSampler`, this keeps the
-    job's place in that order: the factor is the old global batch over the new one.
+    job's position in that order: the factor is the old global batch over the new one.
     """
     if _is_in_data_set(position):
         return None

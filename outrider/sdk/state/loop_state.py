@@ -1,4 +1,4 @@
-"""A rank's small state around the end of each step, and its way back after a restart.
+"""Record a rank's RNG, loader and scheduler state at each step; restore it after a restart.
 
 Parameters change inside a step. Generators, schedulers and counters also change between two, in
 code that a restarted script skips (an evaluation after the step) or runs once more (the head of an
@@ -84,7 +84,7 @@ class Resume(NamedTuple):
     Attributes:
         moments: by part, those that all ranks have.
         knows_random: every rank has its own generators in `next`.
-        is_exact: False if a line has said already that the job does not continue as it was.
+        is_exact: False if it was logged already that the job does not continue as it was.
     """
 
     step: int
@@ -101,11 +101,11 @@ def read_moments(parts: Parts) -> dict[str, Moment]:
 
 
 class LoopState:
-    """Records the small state on the training thread, and sets it again.
+    """Records the RNG and loader state on the training thread, and restores it.
 
     Args:
         states: where it is kept; None: nothing is saved, and nothing recorded.
-        speaks: this rank says when a resume is not exact.
+        speaks: this rank logs when a resume is not exact.
 
     Attributes:
         framework: the loop is a framework's, which goes to the saved batch by itself.
@@ -151,7 +151,7 @@ class LoopState:
         self._epoch_count: int | None = None
         #: The small objects before the head of the saved epoch ran a second time.
         self._before_head: SmallValues | None = None
-        #: What the restored shard says of its state, until the first step begins.
+        #: What the restored shard records about its state, until the first step begins.
         self._restored: ShardFacts | None = None
 
     @property
@@ -333,7 +333,7 @@ class LoopState:
             passes.peeks = end.get("peeks", 0)
 
     def say_conditions(self) -> None:
-        """Say what is known at a restore to stand in the way of an exact resume."""
+        """Log the obstacles to an exact resume that are known at a restore."""
         if self._resume is None or self.framework:
             return
         depth, _, is_sure = self._resume.end.get("fetches", (0, 0, True))
@@ -472,7 +472,7 @@ class LoopState:
         self._scheduler_step = self._state.scheduler_step()
 
     def explain_exception(self) -> None:
-        """Say what a script that fails before its first step after a restore may not expect."""
+        """Log what a script that fails before its first step after a restore may not expect."""
         if self.passes is not None and self.passes.gave_nothing:
             info(
                 "the saved epoch had no batch left, so the loop over the loader was empty. The "
@@ -481,7 +481,7 @@ class LoopState:
             )
 
     def doubt(self, reason: str, *, certain: bool = False) -> None:
-        """Say why a resume is not exact, or on which condition it is."""
+        """Log why a resume is not exact, or on which condition it is."""
         if self._should_log and (certain or self._may_be_exact):
             how = "is not exact:" if certain else "is exact only if"
             warn_once(reason, f"the resume {how} {reason}")
@@ -528,7 +528,7 @@ class StepCount(int):
     """The number of the next step after a restore. It notes when the script divides it.
 
     At the end of an epoch `next_step // len(loader)` is the next epoch, and without a sampler
-    nothing else shows that the loop has gone on to it.
+    nothing else shows that the loop has advanced to it.
     """
 
     passes: Passes

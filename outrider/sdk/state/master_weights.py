@@ -280,7 +280,7 @@ class _Megatron(_WithMasters):
         return [parameter for parameter, _, _ in self._masters()]
 
     def fragments(self, models: Collection[Any]) -> list[Fragment]:
-        """Use the names and places of Megatron's own distributed checkpoints."""
+        """Use the names and offsets of Megatron's own distributed checkpoints."""
         blocks: dict[int, list[Any]] = {}
         for model in models:
             for shard in model.sharded_state_dict().values():

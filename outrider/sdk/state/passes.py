@@ -1,8 +1,8 @@
-"""The passes of a script over its `StatefulDataLoader`, and the way back into one after a restart.
+"""Track a script's epochs over its `StatefulDataLoader`, and resume in the middle of one.
 
-A loader's position says nothing of the loop around it. A restarted script may come to the loader in
-the saved epoch, in the next one (it divides the step by the loader's length), or in the first one
-again. The sampler's epoch shows which.
+A loader's position holds nothing about the loop around it. A restarted script may come to the
+loader in the saved epoch, in the next one (it divides the step by the loader's length), or in the
+first one again. The sampler's epoch shows which.
 """
 
 import threading
@@ -39,7 +39,7 @@ class Loop(Protocol):
         ...
 
     def doubt(self, reason: str, *, certain: bool = False) -> None:
-        """Say why a resume is, or may be, not exact."""
+        """Log why a resume is, or may be, not exact."""
         ...
 
 
@@ -141,7 +141,7 @@ class Passes(OrderOnly):
         self._saved: Place | None = None
         self._returned = False
         self._skipped_epoch: int | None = None
-        #: The saved place, until a later pass is trained on.
+        #: The saved position, until a later pass is trained on.
         self._resumed: Place | None = None
         #: The generators before each batch that is fetched again, and after the last of them.
         self._refetches: list[RandomState] = []
@@ -158,7 +158,7 @@ class Passes(OrderOnly):
         return Place(position, self._epoch(), self.passes, self.order, random)
 
     def step_ended(self) -> list[Place]:
-        """Count a step; return the places before the batches that were fetched ahead."""
+        """Count a step; return the positions before the batches that were fetched ahead."""
         if self._is_peeking:
             self.loop.doubt("the loop trains on a pass that it had only looked at", certain=True)
         if self._resumed is not None and self.passes > self._resumed.passes:
@@ -188,7 +188,7 @@ class Passes(OrderOnly):
             self._outdated = weakref.ref(iterator)
 
     def resume(self, saved: Place, refetches: list[RandomState]) -> None:
-        """Return to a place when the script comes to the loader."""
+        """Return to a position when the script comes to the loader."""
         self._saved = self._resumed = saved
         self._refetches = refetches
         self.passes = saved.passes
@@ -249,7 +249,7 @@ class Passes(OrderOnly):
         return batch
 
     def _check_epoch_advances(self, saved: Place) -> None:
-        """Say so if the pass after the saved one has an epoch that was trained on before."""
+        """Warn if the pass after the saved one has an epoch that was trained on before."""
         self._resumed = None
         epoch = self._epoch()
         if saved.epoch and saved.passes and epoch is not None and epoch <= saved.epoch:

@@ -1,4 +1,4 @@
-"""Values without a `state_dict` in `extra`, such as the best score.
+"""Save and restore values in `extra` that have no `state_dict`, such as the best score.
 
 They are read from the script's own dict or list, and a restore writes them back into it.
 """

@@ -1,4 +1,4 @@
-"""Random generators of a rank, and how their state survives it (`SeedSource`).
+"""Seed or record a rank's random generators, so that they can be restored (`SeedSource`).
 
 - `recorded`, the default: the generators are left alone. Their states are recorded after each step,
   apart from parameters and moments, so that a replica can still replace a lost rank.
@@ -10,7 +10,7 @@ With `seed=` or `reseed=True` every generator is seeded at the end of each step 
 
 - `slot`: from the job's seed and the slot, where every rank has data of its own (DDP, FSDP2, HSDP).
 - `rank`: from the generators' states at `attach`, where several ranks may work on the same data
-  (pipeline stages, hand-made parallelism). Ranks that drew the same numbers go on doing so. Each
+  (pipeline stages, hand-made parallelism). Ranks that drew the same numbers keep doing so. Each
   rank records these seeds, so that a lost one's are known.
 """
 
@@ -146,7 +146,7 @@ class RandomGenerators:
         return {"mode": "rank"} if self.seeds else {"mode": "reseed", "seed": self._seed}
 
     def adopt(self, mode: RandomSource) -> None:
-        """Go on as the job that saved a state in this mode did."""
+        """Continue as the job that saved a state in this mode did."""
         sources: dict[str, SeedSource] = {"reseed": "slot", "rank": "rank", "saved": "saved"}
         self._source = sources.get(mode["mode"], "recorded")
         self._seed = mode.get("seed", 0)
@@ -245,7 +245,7 @@ class RandomGenerators:
 
         Args:
             replica: the state of a rank that holds the same parameters.
-            alike: kinds of generators that drew the same numbers on both. They must go on doing so,
+            alike: kinds of generators that drew the same numbers on both. They must keep doing so,
                 for a sampler of which each rank takes its share. The others must not begin to.
             step: the next one.
         """

@@ -1,4 +1,4 @@
-"""Where a rank's small state (`outrider.sdk.state.loop_state`) outlives the rank.
+"""Store a rank's RNG and loader state (`loop_state`) so that it outlives the process.
 
 The training thread writes it after each step into a file in the node's memory, which has a cell for
 each part of the last few steps. For a snapshot the parts of its step are copied to the shared
@@ -244,7 +244,7 @@ def _parts(entries: Iterable[_Entry]) -> Parts:
 
 
 def _unpack_all(raw: bytes) -> Iterator[_Entry]:
-    """Yield the entries up to the first that is torn, damaged or of another format."""
+    """Yield the entries up to the first that is partially written, damaged or of another format."""
     while len(raw) >= (start := _HEAD.size + _CRC.size):
         magic, step, proof, part, wall_ns, length = _HEAD.unpack_from(raw)
         entry = _Entry(step, proof, part, wall_ns, raw[start : start + length])

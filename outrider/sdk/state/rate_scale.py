@@ -1,4 +1,4 @@
-"""The option `lr_scale`: another learning rate under any scheduler.
+"""The option `lr_scale`: scale the learning rate, whichever scheduler sets it.
 
 Schedulers compute the rate from values of their own, or from the group's last rate. So the factor
 is applied only for the time of the optimizer's step, and no scheduler or snapshot sees it.

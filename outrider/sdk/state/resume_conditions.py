@@ -1,4 +1,4 @@
-"""What the attached objects need for an exact resume, beyond the state that is restored."""
+"""Detect conditions that an exact resume depends on, beyond the state that is restored."""
 
 import itertools
 import linecache

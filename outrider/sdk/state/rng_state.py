@@ -1,4 +1,4 @@
-"""States of random generators as bytes, read through their libraries' own functions."""
+"""Read and set the RNG states of Python, numpy and torch as bytes, by their own functions."""
 
 import random
 from typing import Any

@@ -1,4 +1,4 @@
-"""Draw the order of a pass over the data again, as it was drawn before a restart.
+"""Reproduce an epoch's sample order after a restart, for samplers that have no state.
 
 torchdata restores a sampler without a state of its own by iterating it again and skipping samples.
 One that shuffles with a shared generator (`WeightedRandomSampler`, Lightning's wrapper) then gives
@@ -37,7 +37,7 @@ def own_generators(loader: Any) -> list[Any]:
 
 
 class _Sampler:
-    """Stands in for a sampler, and records or repeats its draws.
+    """Replaces a sampler, and records or repeats its draws.
 
     Attributes:
         unrecorded: it drew random numbers at a moment for which the order has no state.

@@ -142,7 +142,7 @@ def load_tensors(tensors: Mapping[str, Any], saved: Mapping[str, Any]) -> None:
         saved: the same names; `TensorPart` for each DTensor.
 
     Raises:
-        RestoreError: names, shapes or places differ.
+        RestoreError: names, shapes or offsets differ.
     """
     import torch
 
@@ -200,7 +200,7 @@ def _join(name: str, parameter: Any, part: TensorPart) -> Any:
 
 
 def _local_value(name: str, tensor: Any, value: Any) -> Any:
-    """Return the saved local values, if they are of the same place in the same whole tensor."""
+    """Return the saved local values, if they are at the same offset in the same whole tensor."""
     if is_sharded(tensor) != isinstance(value, TensorPart):
         raise RestoreError(f"{name} is sharded only in the snapshot, or only here")
     if not isinstance(value, TensorPart):

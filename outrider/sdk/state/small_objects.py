@@ -45,7 +45,7 @@ class SmallObjects:
                 frozen = (
                     stateful.frozen() if type(stateful) is _Rates else freeze(stateful.state_dict())
                 )
-            except Exception:  # the copy reads it, and says so if it cannot be saved
+            except Exception:  # the copy reads it, and reports if it cannot be saved
                 frozen = b""
             if 0 < len(frozen) <= _BYTES_MAX:
                 values[key] = frozen

@@ -1,4 +1,4 @@
-"""Evidence that the state's tensors are still those of a step's end.
+"""Detect whether the state's tensors were modified since the end of a step.
 
 A copy reads the live tensors some time after the step that it is named after. The SDK sees when an
 optimizer runs. Any other change is found by comparing with a stamp from the step's end:

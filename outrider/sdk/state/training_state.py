@@ -122,10 +122,10 @@ _POSITION_LOST: Final = (
 class TrainingState:
     """The job's objects. Each argument may be one object, a list or a dict of them, or None.
 
-    Parameters, moments and scaler should change only while the motion mark is odd, so they are read
-    when a copy is made; `stamp` shows whether they did. What changes at other times is recorded on
-    the training thread: data position, sampler's epoch and buffers (batch statistics) by
-    `record_step_end`, the rest through `small`.
+    Parameters, moments and scaler should change only while the `motion` counter is odd, so they are
+    read when a copy is made; `stamp` shows whether they did. What changes at other times is
+    recorded on the training thread: data position, sampler's epoch and buffers (batch statistics)
+    by `record_step_end`, the rest through `small`.
 
     Modules are asked for their tensors on the training thread only, by `list_tensors`; the side
     thread reads that list. Calling a module's `state_dict` elsewhere would move the parameters of a
@@ -427,7 +427,7 @@ class TrainingState:
 
     @property
     def needs_every_rank(self) -> bool:
-        """Whether ranks share a layer, so that none may go on with another random state."""
+        """Whether ranks share a layer, so that none may continue with another random state."""
         parallel = any(map(sharding.is_tensor_parallel, self.models.values()))
         return parallel or megatron_tracker() is not None
 

@@ -1,4 +1,4 @@
-"""Name the objects that change during training and are not saved.
+"""Warn about objects of the script that change during training and are not saved.
 
 They are searched once, after the first step. A few of their values are compared with those of that
 time after 2, 4, 8, .. steps, up to `_LAST_STEP`. An object that never changes, such as a frozen

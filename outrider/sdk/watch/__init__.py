@@ -1,1 +1,1 @@
-"""What a rank finds out about itself and reports: progress, figures, stacks and failures."""
+"""A rank's self-monitoring: progress, training metrics, stacks and failures."""

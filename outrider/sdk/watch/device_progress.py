@@ -1,9 +1,9 @@
-"""The progress of a device that runs behind the host, as the agent is to see it.
+"""Report step progress as the GPU completes it, rather than as the host queues it.
 
-The training thread queues each step that it has ended, with a mark in the device's stream. The step
-appears on the progress page when the mark has passed. Its time is the device's, from the end of the
-step before, so it does not matter where the script waits. Only the part of a fetch for which the
-device had no step to work on is data time. Phases keep their place between the steps.
+The training thread queues each step that it has ended, with an event in the device's stream. The
+step appears on the progress page when the event has passed. Its time is the device's, from the end
+of the step before, so it does not matter where the script waits. Only the part of a fetch for which
+the device had no step to work on is data time. Phases keep their order between the steps.
 """
 
 import collections

@@ -1,6 +1,7 @@
-"""Signs that this rank fails: no step finishes, an exception leaves a step, or SIGTERM arrives.
+"""Detect that this rank fails: a stall, an exception that leaves a step, or SIGTERM.
 
-Time-outs of a rank's TCP connections, so that a lost host shows as a transport error in seconds.
+This module also sets time-outs on the rank's TCP connections, so that a lost host shows as a
+transport error in seconds.
 
 By default TCP notices a lost peer after 15 minutes or more, and a rank that only waits never does.
 A shorter time-out also ends the connections of a healthy job whose network is cut for longer, so it
@@ -24,7 +25,7 @@ from typing import Any, Final
 
 from outrider.sdk.log import warn_once
 
-#: The first steps compile and warm up: a median of fewer steps says nothing.
+#: The first steps compile and warm up: a median of fewer steps is not meaningful.
 _MEDIAN_STEPS_MIN: Final = 3
 
 #: Texts of failed collectives: gloo, NCCL, the c10d store.
@@ -176,7 +177,7 @@ def _text(error: BaseException) -> str:
 
 
 def describe_failure(error: BaseException) -> StepFailure:
-    """Tell a failed collective from a program error, and find the blamed peer."""
+    """Distinguish a failed collective from a program error, and find the blamed peer."""
     error = next(filter(_is_communication, _causes(error)), error)
     text = _text(error)
     if not _is_communication(error):

@@ -25,7 +25,7 @@ class _Thread(threading.local):
 
 
 _thread = _Thread()
-#: When the newest fetch of any thread ended; most steps need to know no more.
+#: When the newest fetch of any thread ended; most steps need nothing else.
 last_end_ns = 0
 
 

@@ -1,8 +1,8 @@
-"""Report a rank's own figures around a step that went wrong, and again in its replay.
+"""Report a rank's loss and gradient norm around an anomalous step, and again in its rerun.
 
 Agents see only some steps of a fast job, and a verdict needs the first wrong one of each rank. This
 decides nothing: `detectors.core.rules.jobs.replays` does. It runs only where the site allows
-replays.
+reruns.
 """
 
 import collections
@@ -11,7 +11,7 @@ from collections.abc import Callable, Mapping
 from itertools import islice
 from typing import Any, Final, NamedTuple
 
-#: Steps in a report; those after a jump that are reported too; and the calm ones that end it.
+#: Steps in a report; those after a jump that are reported too; and the normal ones that end it.
 _STEPS_KEPT: Final = 12
 _STEPS_AFTER: Final = 3
 _NORMAL_STEPS: Final = 4
@@ -58,7 +58,7 @@ class OddSteps:
         self._loss = 0.0
         self._deviation = 0.0
         self._norm = 0.0
-        #: First step that was wrong, and whether by its loss; None: the steps are sound.
+        #: First step that was wrong, and whether by its loss; None: the steps are normal.
         self._onset: int | None = None
         self._by_loss = False
         self._has_nan = False
@@ -123,7 +123,7 @@ class OddSteps:
             self._report("odd", self._onset, by_loss=self._by_loss)
 
     def _report(self, state: str, first: int, **data: bool) -> None:
-        """Send the figures as text, which is exact and can be NaN."""
+        """Send the metrics as text, which is exact and can be NaN."""
         steps = [
             (
                 step.step,

@@ -1,11 +1,11 @@
-"""Measure a rank's own work, and find which ranks have the same, without code in the script.
+"""Measure a rank's compute time and identify its pipeline stage, without changes to the script.
 
-Own work is the part of the forward pass in which a rank waits for no other: that of a
+Compute time is the part of the forward pass in which a rank waits for no other: that of a
 DistributedDataParallel model, of a stage of `torch.distributed.pipelining`, and of FSDP2 between
 its gathers of parameters. Their methods are replaced in their classes, once. On a device the times
-are those between marks in its stream, and are read when it has passed them. `work_marks` needs
-more marks, which are not timed: in the backward pass, before a DTensor's collectives, and around
-a pipeline's waits and its optimizer.
+are those between events in its stream, and are read when it has passed them. `work_marks` needs
+more events, which are not timed: in the backward pass, before a DTensor's collectives, and around a
+pipeline's waits and its optimizer.
 """
 
 import contextlib
@@ -48,7 +48,9 @@ _active: "OwnWork | None" = None
 
 
 class OwnWork:
-    """The own work of one rank. For the training thread, and autograd's while that waits for it.
+    """Measures the compute time of one rank.
+
+    For the training thread, and autograd's while that waits for it.
 
     Attributes:
         stage: a number that the ranks with the same work share; 0: not known.
@@ -91,7 +93,7 @@ class OwnWork:
         self._events = WorkMarks()
 
     def pop_seconds(self) -> float | None:
-        """End a step; return the own work of the newest one that the device has finished."""
+        """End a step; return the compute time of the newest one that the device has finished."""
         self._outer = self._began = None
         if self._device.first is not None:
             self.stage_may_wait()  # a pass may have been left by an exception
@@ -127,7 +129,7 @@ class OwnWork:
             self.begin(state, state._device)
 
     def begin(self, owner: Any, device: Any = None) -> None:
-        """Note that a forward pass goes on with all that it needs of other ranks."""
+        """Note that a forward pass continues, and has all that it needs from other ranks."""
         torch = sys.modules["torch"]
         # An activation checkpoint repeats a part of the pass within the backward one.
         is_forward = torch.is_grad_enabled() and torch._C._current_graph_task_id() < 0
@@ -164,7 +166,7 @@ class OwnWork:
         engine.queue_callback(lambda: _call(OwnWork.backward_pauses, None))
 
     def backward_begins(self, _: object = None) -> None:
-        """Note that a backward pass goes on with all that it needs of other ranks."""
+        """Note that a backward pass continues, and has all that it needs from other ranks."""
         if not self._events.in_pass:
             self._record_event(in_pass=True)
 
@@ -174,7 +176,7 @@ class OwnWork:
             self._record_event(in_pass=False)
 
     def before_collective(self, _: object = None) -> None:
-        """Note that a collective of equals follows: those that wait in it pass this mark."""
+        """Record an event before a collective of the stage; ranks that wait there pass it."""
         if self._events.is_own_work and not sys.modules["torch"].compiler.is_compiling():
             self._record_event(in_pass=self._events.in_pass)
 
@@ -231,7 +233,7 @@ def _seconds(began: Any, ended: _Time) -> float:
 
 
 def _structure(models: Collection[Any], trained: Iterable[Any]) -> list[str]:
-    """Describe the layers of this rank, in words that do not depend on its place among equals."""
+    """Describe this rank's layers in a form that is the same for all peers in its stage."""
     if not models:
         return [
             str(tuple(parameter.shape)) for parameter in trained if sharding.is_sharded(parameter)
@@ -288,7 +290,7 @@ def _hook_optimizers() -> None:
 
 
 def _outside_compilation() -> Callable[[_Hook, Any], None]:
-    """Return `_call` in a form that runs as it stands within compiled code, too."""
+    """Return `_call` in a form that runs uncompiled within compiled code, too."""
     disable = getattr(sys.modules["torch"], "_disable_dynamo", None)
     return _call if disable is None else disable(_call)
 

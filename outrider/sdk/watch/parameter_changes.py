@@ -14,7 +14,7 @@ from outrider.sdk.state.sharding import is_sharded
 
 #: Updates from one sum to the next.
 _EVERY_UPDATES: Final = 4
-#: The first values of a tensor, which stand for it in an ordinary step.
+#: The first values of a tensor, which represent it in an ordinary step.
 _HEAD_VALUES: Final = 4096
 #: Steps that an update is taken to need until the optimizer has run twice.
 _FIRST_GAP_STEPS: Final = 64

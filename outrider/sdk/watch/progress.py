@@ -50,7 +50,7 @@ class Boundary(NamedTuple):
 
 
 class Progress:
-    """Steps, phase, reported figures and failure of one rank.
+    """Steps, phase, reported metrics and failure of one rank.
 
     Attributes:
         page: writer of the host's progress; on the CPU that is the one that the agent sees.
@@ -131,7 +131,7 @@ class Progress:
         return list(self._durations.copy())
 
     def move_to(self, memory: mmap.mmap) -> None:
-        """Continue on the agent's page. Called by the side thread."""
+        """Continue on the agent's progress page. Called by the side thread."""
         self._shown.move_to(memory)
         self.memory = memory
 
@@ -163,7 +163,7 @@ class Progress:
             self._device.update()
 
     def report(self, values: Sequence[Any]) -> None:
-        """Add figures of the step in flight, in the order of `cells.FIGURES`."""
+        """Add metrics of the step in flight, in the order of `cells.FIGURES`."""
         self._metrics, self._nans = merge_figures(self._metrics, self._nans, values)
 
     def has_reported(self, name: str) -> bool:
@@ -182,10 +182,10 @@ class Progress:
         )
 
     def pop_figures(self, learning_rate: Callable[[], float]) -> tuple[tuple[float, ...], int]:
-        """Return and reset the step's figures; measure `lr` if it was not reported.
+        """Return and reset the step's metrics; measure `lr` if it was not reported.
 
         Returns:
-            The figures, and the bits of those that were reported as NaN.
+            The metrics, and the bits of those that were reported as NaN.
         """
         metrics = self._metrics
         nans = self._nans
@@ -227,12 +227,12 @@ class Progress:
 def merge_figures(
     figures: tuple[float, ...], nans: int, values: Sequence[Any]
 ) -> tuple[tuple[float, ...], int]:
-    """Return a step's figures, and which are a reported NaN, after another report.
+    """Return a step's metrics, and which are a reported NaN, after another report.
 
     Args:
         figures: those reported before; NaN: none.
-        nans: bits of the figures that were reported as NaN.
-        values: in the order of `cells.FIGURES`; None leaves a figure as it is.
+        nans: bits of the metrics that were reported as NaN.
+        values: in the order of `cells.FIGURES`; None leaves a metric as it is.
     """
     numbers = list(figures)
     for index, value in enumerate(values):

@@ -1,4 +1,4 @@
-"""The losses of the run that a job names as its reference, in `OUTRIDER_REFERENCE`."""
+"""Load the loss history of the reference run that `OUTRIDER_REFERENCE` names."""
 
 import bisect
 import contextlib

@@ -1,11 +1,11 @@
-"""Give the agent the stack of the training thread when the job stands.
+"""Send the training thread's stack to the agent when the job is stalled.
 
 A thread of its own answers on a second connection, so it answers while the side thread waits for a
-device. It cannot run while C code keeps the interpreter's lock. Then the agent sends `SIGNAL`, and
-faulthandler writes the stack to the same connection. The signal comes second because reading the
-frames of a thread that executes Python is not safe without the lock.
+device. It cannot run while C code keeps the GIL. Then the agent sends `SIGNAL`, and faulthandler
+writes the stack to the same connection. The signal comes second because reading the frames of a
+thread that executes Python is not safe without the GIL.
 
-The place of the rank's device follows the stack, because a driver that hangs would hold it up.
+The device's position is sent after the stack, because a driver that hangs would delay it.
 """
 
 import contextlib

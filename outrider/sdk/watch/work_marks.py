@@ -1,6 +1,6 @@
-"""The marks around a rank's own work, by which a GPU that hangs in a kernel is told from its peers.
+"""CUDA events around a rank's compute, which distinguish a hung GPU from its waiting peers.
 
-The device is asked about them only when the job stands.
+They are queried only when the job is stalled.
 """
 
 import bisect
@@ -26,7 +26,10 @@ class _Entry(NamedTuple):
 
 
 class WorkMarks:
-    """The newest marks of one rank. One thread at a time adds them; any may ask for the place."""
+    """The newest CUDA events of one rank.
+
+    One thread at a time adds them; any may ask for the device's position.
+    """
 
     def __init__(self) -> None:
         self._entries: deque[_Entry] = deque(maxlen=_KEPT)
@@ -36,12 +39,12 @@ class WorkMarks:
 
     @property
     def in_pass(self) -> bool:
-        """Whether a part of a forward or backward pass follows the newest mark."""
+        """Whether a part of a forward or backward pass follows the newest event."""
         return bool(self._entries) and self._entries[-1].in_pass
 
     @property
     def is_own_work(self) -> bool:
-        """Whether what follows the newest mark waits for no rank but an equal."""
+        """Whether what follows the newest event waits for no rank but a peer in the same stage."""
         return bool(self._entries) and self._entries[-1].is_own_work
 
     @property
@@ -50,19 +53,19 @@ class WorkMarks:
         return self._count < _EVENTS_MAX
 
     def add(self, mark: Mark, *, in_pass: bool, is_own_work: bool) -> None:
-        """Add a mark, with what follows it. Nothing is known of what follows a step's last."""
+        """Add an event, with what follows it. Nothing is known of what follows a step's last."""
         self._count += 1
         follows = (in_pass, is_own_work) if self.has_room else (False, False)
         self._entries.append(_Entry(mark, self._count_before, self._step, self._count, *follows))
 
     def step_ended(self) -> None:
-        """Count the marks of the next step from 0."""
+        """Count the events of the next step from 0."""
         self._step += 1
         self._count_before = self._count
         self._count = 0
 
     def place(self, stage: int) -> DevicePlace | None:
-        """Return the last mark that the device has passed; None: that is not known."""
+        """Return the last event that the device has passed; None: that is not known."""
         entries = self._entries.copy()
         passed = bisect.bisect_left(
             entries, True, key=lambda pending: not pending.mark.has_passed()
