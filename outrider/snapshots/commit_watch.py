@@ -1,4 +1,4 @@
-"""Wait for a snapshot to be complete, at a cost for each rank that does not grow with the job.
+"""Wait for a snapshot's commit, at a cost for each rank that does not grow with the job.
 
 To complete a snapshot means to list and read the entries of all ranks. In a large job one rank does
 that (`outrider.snapshots.turns`), and the others read its note of how far the snapshot is.

@@ -12,7 +12,7 @@ class StaleFenceError(SnapshotError):
 
 
 class LeftOutError(SnapshotError):
-    """A rank has left a periodic snapshot out because it doubts the step. That is no failure."""
+    """A rank has skipped a periodic snapshot because the step is unverified. Not a failure."""
 
 
 class NotFiniteError(SnapshotError):

@@ -1,7 +1,7 @@
 """Convert a snapshot to torch's distributed checkpoint (DCP), or to safetensors. Needs torch.
 
-No process group is needed, because each shard says where its parts lie in the whole tensors. Names
-are those of `torch.distributed.checkpoint.state_dict.get_state_dict`:
+No process group is needed, because each shard records where its parts lie in the whole tensors.
+Names are those of `torch.distributed.checkpoint.state_dict.get_state_dict`:
 
     {"model": {"layers.0.weight": ..}, "optimizer": {"state": .., "param_groups": ..}}
 

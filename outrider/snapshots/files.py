@@ -1,4 +1,4 @@
-"""A job's shared files: durable, and with the mode that the writer's umask gives."""
+"""Write a job's shared files atomically and durably, with the mode of the writer's umask."""
 
 import os
 import time

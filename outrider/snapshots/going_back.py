@@ -1,4 +1,4 @@
-"""What a job's folder keeps after a rollback: the later snapshots, and the skipped steps."""
+"""Set later snapshots aside after a rollback, and record the steps that the job skips."""
 
 import itertools
 import json
@@ -12,7 +12,7 @@ from outrider.snapshots.errors import LaterReleaseError, SnapshotError
 from outrider.snapshots.fence import DAMAGE_ERRORS
 from outrider.snapshots.layout import RANK_STATES, step_folders, step_name
 
-#: Folder with the snapshots that the last replay went back behind.
+#: Folder with the snapshots that the last rerun rolled back past.
 SET_ASIDE: Final = "set-aside"
 #: Has a numbered folder with the later snapshots of each rollback. People remove them.
 RETIRED: Final = "retired"
@@ -22,7 +22,7 @@ FORMAT: Final = 1
 
 
 class ReplayRecord(NamedTuple):
-    """What later starts of a job must know of its replays.
+    """What later starts of a job need from its reruns.
 
     Attributes:
         fence: of the last order that a start has dealt with.
@@ -36,8 +36,8 @@ class ReplayRecord(NamedTuple):
 def set_aside(folder: Path, after: int) -> list[int]:
     """Move the snapshots of later steps out of the way, and return their steps.
 
-    They would be restored at the next start, and take the places of the new ones. Those that an
-    earlier call has set aside are removed.
+    They would be restored at the next start, and displace the new ones. Those that an earlier call
+    has set aside are removed.
 
     Raises:
         OSError: the job's folder cannot be written.
@@ -84,7 +84,7 @@ def _move_later(folder: Path, after: int, target: Path) -> list[int]:
 
 
 def read_replays(folder: Path) -> ReplayRecord:
-    """Return what the job's replays have left.
+    """Return what the job's reruns have left.
 
     Raises:
         SnapshotError: the file cannot be read, is damaged, or is of a later release.

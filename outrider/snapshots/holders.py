@@ -1,8 +1,8 @@
-"""The result of a comparison of all ranks' states (`outrider.snapshots.replicas`), and its file.
+"""The table of which ranks hold the same state, as found by `outrider.snapshots.replicas`.
 
 Slot 0 writes it, and every rank reads it after each comparison. So it is a table of which a rank
-reads the head and its own row (`outrider.snapshots.slot_table`), and what the head says of all
-slots is packed: for a regular mesh that takes about a hundred bytes.
+reads the head and its own row (`outrider.snapshots.slot_table`), and the head's data on all slots
+is packed: for a regular mesh that takes about a hundred bytes.
 """
 
 import base64
@@ -46,7 +46,7 @@ class Schedule(NamedTuple):
 class Holders:
     """Which ranks held the same state when all were compared last.
 
-    A rank that reads it knows the nodes, partners, keepers and homes of its own slot only.
+    A rank that reads it gets `nodes`, `partners`, `keepers` and `homes` of its own slot only.
 
     Attributes:
         step: at whose end they were compared; -1: not yet.
@@ -59,7 +59,8 @@ class Holders:
         partners: node -> the node that keeps copies of its ranks' states too.
         keepers: slot -> `address:port` at which that node hands its copies out.
         second_partners, second_keepers: the same of a further node, where the agents want two.
-        homes: slot -> the place of its own node, which holds what it sends if `send_every` is set.
+        homes: slot -> the address of its own node, which holds what it sends if `send_every` is
+            set.
         copies_key: secret of this attempt, for which they do so. Those who can read it can read the
             job's snapshots too.
         schedule: of periodic snapshots whose interval is in seconds.

@@ -1,4 +1,4 @@
-"""What is in the snapshot folder, for people and programs."""
+"""List the jobs and snapshots in a snapshot folder, with the status of each."""
 
 import contextlib
 import glob

@@ -12,7 +12,7 @@ FORMATS_READ: Final = (1, 2, 3)
 MANIFEST: Final = "MANIFEST.json"
 FENCE: Final = "FENCE"
 FENCE_COPY: Final = "FENCE.copy"
-#: Beside a MANIFEST: why the snapshot is not sound.
+#: Beside a MANIFEST: why the snapshot is not valid.
 UNSOUND: Final = "UNSOUND"
 #: Beside a MANIFEST, while the ranks upload the snapshot.
 ARCHIVING: Final = "ARCHIVING"
@@ -84,7 +84,7 @@ def entry_name(slot: int, fence: int | str, *, has_shard: bool = True) -> str:
 
 
 def skipped_name(fence: int) -> str:
-    """Return the name of the file which says that a rank leaves out a periodic snapshot."""
+    """Return the name of the file which records that a rank leaves out a periodic snapshot."""
     return f"SKIPPED.f{fence}"
 
 

@@ -1,4 +1,4 @@
-"""Lay out the same state again and again, without encoding its thousands of tensors each time.
+"""Cache a shard's layout, so that its thousands of tensors are not encoded again for each copy.
 
 From step to step only a few values of a tree change: learning rates, the data position, the facts.
 Each large dict is described by its keys, types and shapes, and its encoding is used again while

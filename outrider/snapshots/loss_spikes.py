@@ -1,4 +1,4 @@
-"""Find the snapshots from before a rise of the loss, which retention keeps until it has healed.
+"""Find the snapshots from before a loss spike, which retention keeps until the loss recovers.
 
 This reads the losses that the snapshots themselves hold. So it needs no witness, and gives the same
 answer after a restart. It reports nothing, and a wrong answer costs disk space only.
@@ -24,7 +24,7 @@ def before_spikes(snapshots: Sequence[tuple[int, Path]]) -> set[int]:
     Of several, the oldest and the newest are returned: a rise may be for good.
 
     Args:
-        snapshots: step and folder of the sound ones, newest first.
+        snapshots: step and folder of the valid ones, newest first.
     """
     found = []
     lowest_later = None

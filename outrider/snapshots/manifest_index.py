@@ -1,7 +1,7 @@
-"""A copy of a MANIFEST from which a rank reads its own part, so that not each reads all ranks'.
+"""An indexed copy of a MANIFEST, from which a rank reads only its own entry.
 
 It is named after the digest with which the MANIFEST begins, so it cannot pass for that of another.
-A snapshot is whole without it.
+A snapshot is complete without it.
 """
 
 from collections.abc import Callable, Mapping, Sequence

@@ -115,7 +115,7 @@ def write_entry(spec: SnapshotSpec, entry: ShardEntry) -> None:
 
 
 def write_skipped(spec: SnapshotSpec, why: str) -> None:
-    """Let the ranks that write the periodic snapshot `spec.step` know that it lacks a shard.
+    """Notify the writers of the periodic snapshot `spec.step` that it lacks a shard.
 
     Raises as `write_shard` does.
     """
@@ -301,7 +301,7 @@ def _move_aside(path: Path, fence: int) -> None:
     """Remove the MANIFEST of an older fence.
 
     This attempt came to the same step again, so that snapshot was not used. If a newer MANIFEST
-    took its place at the same moment, it is put back.
+    replaced it at the same moment, it is put back.
     """
     with contextlib.suppress(FileNotFoundError):
         descriptor, aside = tempfile.mkstemp(dir=path.parent, prefix=".MANIFEST.", suffix=".stale")

@@ -1,4 +1,4 @@
-"""Which ranks hold the same state: found by comparing what they recorded, never assumed.
+"""Find which ranks hold the same state, by comparing fingerprints; it is never assumed.
 
 Each rank keeps a small file in the job's folder, with fingerprints of its parameters, optimizer
 state and data position at the end of some steps, which are the same on all ranks:

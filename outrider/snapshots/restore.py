@@ -1,6 +1,6 @@
 """Find the snapshots that may be restored, and check whether they fit the job.
 
-Whether their contents are sound: `outrider.snapshots.soundness`.
+`outrider.snapshots.soundness` validates their contents.
 """
 
 import json
@@ -126,7 +126,7 @@ def usable_sets(root: Path | str, job: str, *, slot: int | None = None) -> Snaps
         path = job_folder(root, job) / step_name(step) / MANIFEST
         if step <= newest or path.exists() or is_retired(job_folder(root, job), step):
             continue
-        # Whoever removes a whole folder wants to go back to an earlier step.
+        # Whoever removes a whole folder wants to roll back to an earlier step.
         where = damaged if path.parent.exists() else untrusted
         reason = f"{path}: missing, but the snapshot was complete under fence {fence}"
         where.append(RejectedSet(step, reason))
@@ -174,7 +174,7 @@ def check_fit(snapshot: SnapshotSet, here: RankFacts, *, slot: int, rng_kinds: s
 def why_unfit(saved: Mapping[str, object], here: Mapping[str, object]) -> str:
     """Return how the job that saved a state differs from this one; empty: it does not."""
     for key, advice in _ADVICE.items():
-        # A script that leaves its generators alone goes on as its snapshot was written.
+        # A script that leaves its generators alone continues as its snapshot was written.
         if saved[key] != here[key] and not (key == "rng" and here.get("takes_any_rng")):
             return f"{key} is {saved[key]!r}, here {here[key]!r}: {advice}"
     return ""
@@ -183,7 +183,7 @@ def why_unfit(saved: Mapping[str, object], here: Mapping[str, object]) -> str:
 def read_set(step: int, folder: Path, job: str, *, slot: int | None = None) -> SnapshotSet:
     """Read the MANIFEST in a step's folder. Raises `MANIFEST_ERRORS` or LaterReleaseError.
 
-    With `slot`, the result may know only that slot and the one whose shard it loads. Damage
+    With `slot`, the result may describe only that slot and the one whose shard it loads. Damage
     elsewhere in the MANIFEST is then not seen, so one rank of a job should read all of it.
     """
     part = None if slot is None else read_index(folder, slot)

@@ -26,22 +26,22 @@ from outrider.snapshots.restore import usable_sets
 from outrider.snapshots.rollback import read_rollback
 from outrider.snapshots.soundness import mark_unsound
 
-#: Sound snapshots that are kept unless `attach` or `prune` say otherwise.
+#: Valid snapshots that are kept unless `attach` or `prune` say otherwise.
 KEEP: Final = 3
-#: Sound snapshots that are always kept: the newest may be damaged later.
+#: Valid snapshots that are always kept: the newest may be damaged later.
 KEEP_MIN: Final = 2
 #: The keys of a MANIFEST are sorted.
 _FENCE: Final = re.compile(rb'"fence":(\d+),"format":')
 
 
 def prune(root: Path, job: str, fence: int, *, keep: int, step: int | None = None) -> None:
-    """Remove all snapshots but the newest sound ones, what is newer, and those before a spike.
+    """Remove all snapshots but the newest valid ones, what is newer, and those before a spike.
 
     Args:
         root: folder of all snapshots.
         job: name of the job.
         fence: of the attempt that removes them.
-        keep: how many sound ones to keep; at least `KEEP_MIN` are.
+        keep: how many valid ones to keep; at least `KEEP_MIN` are.
         step: snapshots of later steps do not count; None: all do.
 
     Raises:
@@ -80,7 +80,7 @@ def check_and_prune(root: Path, job: str, *, keep: int, values: bool) -> list[Sn
     Args:
         root: folder of all snapshots.
         job: name of the job.
-        keep: how many sound ones to keep; at least `KEEP_MIN` are.
+        keep: how many valid ones to keep; at least `KEEP_MIN` are.
         values: check that the numbers are finite. That needs torch.
 
     Raises:

@@ -1,6 +1,6 @@
-"""How far a run has come: `<root>/<job>/RUN.json`, written by slot 0 every few seconds.
+"""Record a run's latest step in `<root>/<job>/RUN.json`; slot 0 writes it every few seconds.
 
-A start compares it with the step that it restores, to say how many steps are lost.
+A start compares it with the step that it restores, to log how many steps are lost.
 """
 
 import json

@@ -1,4 +1,4 @@
-"""A rank's state as one run of bytes, in the safetensors format. Reading it executes nothing.
+"""Serialize a rank's state as one shard in the safetensors format. Reading executes nothing.
 
     8 bytes   length of the header
     header    {"name": {"dtype", "shape", "data_offsets"}, .., "__metadata__": {"outrider": JSON}}
@@ -9,8 +9,8 @@ the entry. Any reader of safetensors can open a shard; this one needs torch only
 directly into memory, with one `copy_` for each tensor.
 Source of the format: the safetensors README, section "Format".
 
-Of a sharded tensor (torch's DTensor) the shard has this rank's part. The tree says where the part
-lies in the whole tensor, so that the parts can be put together again without the job's mesh.
+Of a sharded tensor (torch's DTensor) the shard has this rank's part. The tree records where the
+part lies in the whole tensor, so that the parts can be put together again without the job's mesh.
 """
 
 import contextlib
@@ -31,7 +31,7 @@ from outrider.snapshots.manifest import ShardFacts
 
 _LENGTH: Final = struct.Struct("<Q")
 _ALIGN: Final = 64
-#: In large shards, so that the tensors stay in their places while the header changes a little.
+#: In large shards, so that the tensors keep their offsets while the header changes a little.
 _ALIGN_LARGE: Final = 4096
 _LARGE_HEADER_BYTES: Final = 1 << 16
 _DTYPES: Final = {
@@ -54,7 +54,7 @@ _CODES: Final = {name: code for code, name in _DTYPES.items()}
 _PIECE_BYTES: Final = 1 << 20
 
 #: Names, and tensors, numbers or dictionaries of such: what torch's `state_dict` returns, or a part
-#: of it. Its objects decide what is in it, and the type checker does not know torch.
+#: of it. Its objects decide what is in it, and the type checker has no types for torch.
 StateDict = dict[str, Any]
 
 
@@ -159,7 +159,7 @@ class ShardLayout:
 
     @property
     def tensors(self) -> tuple[PlacedTensor, ...]:
-        """Each tensor with its place in the shard."""
+        """Each tensor with its offset in the shard."""
         start = len(self.head)
         return tuple(
             PlacedTensor(

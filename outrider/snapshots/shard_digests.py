@@ -16,7 +16,7 @@ from outrider.snapshots.shard import read_header
 
 _KIND: Final = "groups+"
 _TRAINED: Final = ("model/", "masters/", "optimizer/")
-#: Keys of a shard's tree in which replicas differ. The rank's small state has them too.
+#: Keys of a shard's tree in which replicas differ. The rank's RNG and loader state has them too.
 _OWN: Final = ("loop", "data")
 
 

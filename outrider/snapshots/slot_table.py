@@ -1,4 +1,4 @@
-"""A file with a head for all ranks and a row for each, of which a rank reads only its own.
+"""A file format with a shared header and one row per rank, so that each reads only its own.
 
 Each line is a CRC-32 in 8 hexadecimal digits, a space, and JSON. The first line is the head. The
 rows are padded to one width, and their CRCs cover the head's and their own number too.

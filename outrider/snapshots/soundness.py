@@ -1,4 +1,4 @@
-"""Check whether the contents of a snapshot are what its MANIFEST says, and worth restoring.
+"""Validate a snapshot's contents against its MANIFEST, and check that it is worth restoring.
 
 A snapshot can be complete and still be wrong: a damaged or swapped file, the shard of another step
 under a new digest, numbers that are not finite, or old weights that were saved again.
@@ -22,15 +22,15 @@ from outrider.snapshots.shard_digests import shard_matches
 #: What the shard repeats of the MANIFEST. The fence is the writer's, not the state's.
 _REPEATED: Final = tuple(key for key in COMMON if key not in ("format", "fence"))
 
-#: Buffers that one batch with NaN spoils for good, though the optimizer skips its step. Others may
-#: hold infinities (masks), or memory that is not used yet.
+#: Buffers that one batch with NaN corrupts permanently, though the optimizer skips its step. Others
+#: may hold infinities (masks), or memory that is not used yet.
 _STATISTICS: Final = ("running_mean", "running_var")
 
 
 def why_unsound(
     snapshot: SnapshotSet, slots: Iterable[int] | None = None, *, values: bool = True
 ) -> str | None:
-    """Return why a snapshot must not be restored: damage, or an earlier state; None: it is sound.
+    """Return why a snapshot must not be restored: damage, or an earlier state; None: it is valid.
 
     Args:
         slots: whose shards are read; None: all.
@@ -112,7 +112,7 @@ def _step_with(earlier: list[SnapshotSet], slot: int, checksums: Mapping[str, st
     """Return the newest earlier step at which a slot was saved with the same tensors.
 
     An optimizer's moments and counts change in each of its steps, whatever the learning rate is.
-    Without them nothing can be said: the rank may hold frozen layers only.
+    Without them nothing can be concluded: the rank may hold frozen layers only.
     """
     if not any(name.startswith("optimizer/") for name in checksums):
         return None

@@ -1,9 +1,9 @@
-"""A task that one of many ranks does for all, and that another takes over when it stops.
+"""A file-based lease: one rank does a task for all, and another takes over if it stops.
 
-The turn is a file `<name>.<number>`; whoever creates it has the turn, and writes a note into it
-whenever it makes progress. The others read that one file. If the note stands still, or the turn was
-given up, they compete for the next number. Two ranks may do the task at once, so it has to be safe
-to repeat: the turn saves work, and guards nothing.
+The lease (a `Turn`) is a file `<name>.<number>`; whoever creates it holds it, and writes a note
+into it whenever it makes progress. The others read that one file. If the note stops changing, or
+the lease was given up, they compete for the next number. Two ranks may do the task at once, so it
+has to be safe to repeat: the lease saves work, and guards nothing.
 """
 
 import contextlib
@@ -11,8 +11,8 @@ import os
 from pathlib import Path
 from typing import Final
 
-#: How long the first rank's note may stand still. It doubles for the next ones, or storage that is
-#: merely slow would draw in one rank after another.
+#: How long the first rank's note may stay unchanged. It doubles for the next ones, or storage that
+#: is merely slow would draw in one rank after another.
 STALE_SECONDS: Final = 2.0
 _DOUBLINGS_MAX: Final = 4
 _GIVEN_UP: Final = b"given up"
@@ -35,7 +35,7 @@ class Turn:
 
     @property
     def note(self) -> bytes:
-        """What the rank that has the turn wrote last; it may be empty or torn."""
+        """What the rank that has the turn wrote last; it may be empty or partially written."""
         return (self._seen or b"").partition(b"\n")[2]
 
     def take(self, now: float) -> bool:
