@@ -1,6 +1,6 @@
 """The launcher's connection to its node's agent: the protocol is in docs/reference/contracts.md.
 
-Through it the witnesses learn which ranks run where and how they ended, and send their restart
+Through it the witnesses receive which ranks run where and how they ended, and send their restart
 orders. A launcher works without it, and continues when the agent is restarted.
 """
 
@@ -40,8 +40,8 @@ class AgentLink:
         batch_host: the node without which the allocation ends; empty: there is none.
 
     Attributes:
-        site_acts: the agent says that its site restarts jobs by itself.
-        taken_out: the site has taken this node out of service since its last attempt began.
+        site_acts: the agent reports that its site restarts jobs by itself.
+        taken_out: the site has drained or quarantined this node since its last attempt began.
         is_quarantined: it had done so before this launcher connected.
         former_rank: the first one that the job had here, if the agent still keeps its copies.
         timeouts: those of the site for this job; None: no agent has named them.
@@ -144,11 +144,13 @@ class AgentLink:
             self.site_acts = bool(answer.get("acts"))
             self.is_quarantined = bool(answer.get("quarantined"))
             if self._batch_host and isinstance(rank := answer.get("former_rank"), int):
-                self.former_rank = rank  # elsewhere than in Slurm, users choose each node's place
+                self.former_rank = (
+                    rank  # elsewhere than in Slurm, users choose each node's position
+                )
             self._takes_parts = bool(answer.get("parts"))
             with contextlib.suppress(msgspec.ValidationError):
                 self.timeouts = msgspec.convert(answer.get("timeouts"), SiteTimeouts)
-            # An agent that was restarted does not know the running attempt.
+            # An agent that was restarted has no record of the running attempt.
             for line in [self._description(), *self._pending]:
                 writer.write(line)
             self._pending.clear()
@@ -164,7 +166,7 @@ class AgentLink:
                                 fence=fence,
                                 without=tuple(map(str, order.get("without") or ())),
                                 reason=str(order.get("reason") or ""),
-                                # An older site does not say, and its state may be spoiled.
+                                # An older site does not report it, and its state may be corrupted.
                                 discard_copies=order.get("resume") != "newest",
                                 placement=msgspec.convert(order.get("placement"), Placement | None),
                             )

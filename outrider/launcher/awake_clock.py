@@ -1,4 +1,4 @@
-"""A monotonic clock that stands still while its process is suspended."""
+"""A monotonic clock that does not advance while its process is suspended."""
 
 import time
 from collections.abc import Callable
@@ -9,7 +9,7 @@ GAP_SECONDS: Final = 2.0
 
 
 class AwakeClock:
-    """Counts the time in which a launcher could have heard its peers. Read it often.
+    """Counts the time in which a launcher could have received its peers' messages. Read it often.
 
     `scontrol suspend` stops all launchers of a job at once. By the system's clock, each would find
     on its resume that the others have been silent for too long.

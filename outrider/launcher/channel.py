@@ -1,4 +1,4 @@
-"""A connection between two launchers, on which only those with a secret of the job are heard."""
+"""An authenticated connection between two launchers that share a secret of the job."""
 
 import asyncio
 import contextlib

@@ -1,4 +1,4 @@
-"""Notice that a job's script or packages have changed since its attempt before.
+"""Detect that a job's script or packages have changed since its previous attempt.
 
 A restart runs whatever is on disk at that moment. The launcher of rank 0 compares digests of the
 script and of the project's modules that it imports, and the versions of installed packages. The

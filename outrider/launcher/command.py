@@ -1,6 +1,6 @@
 """The command `outrider run`: its options are those of torchrun.
 
-`outrider run --watch`: a whole site on this machine for as long as the job runs.
+With `--watch` it also runs a whole site on this machine for as long as the job runs.
 """
 
 import asyncio
@@ -464,7 +464,7 @@ def _endpoint(
         return parse_endpoint(given["rdzv_endpoint"], "--rdzv-endpoint")
     if given["master_addr"] and several:
         host, port = parse_endpoint(given["master_addr"], "--master-addr")
-        return host, given["master_port"] or port  # it tells two jobs on one host apart
+        return host, given["master_port"] or port  # it distinguishes two jobs on one host
     found = first_endpoint(environment)
     if found is None and several:
         raise InputError(

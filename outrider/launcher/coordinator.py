@@ -6,7 +6,8 @@ I/O. Times are monotonic seconds of the launcher in which the coordinator runs.
 A rank that fails ends the attempt of all ranks, because the others only wait for it. Where the site
 restarts jobs, its controller decides and the coordinator carries out its order; the survivors save
 their last step until that arrives. If no order comes, the coordinator decides with the same
-placement function and failure record (`outrider.recovery`), and with what the last order said.
+placement function and failure record (`outrider.recovery`), and with the contents of the last
+order.
 
 The waits for an order and for ranks to end last longer while a rank is writing a snapshot.
 """
@@ -58,7 +59,7 @@ LEAVING_SECONDS: Final = 1.0
 KILL_SECONDS: Final = 10.0
 #: Longest extra wait for ranks that are writing a snapshot, seconds.
 WRITING_SECONDS_MAX: Final = 1800.0
-#: How long the site's restart is waited for after it has taken out a node of the job, seconds.
+#: How long the site's restart is waited for after it has drained a node of the job, seconds.
 REPLACEMENT_SECONDS: Final = 120.0
 #: How long nodes with a lower rank in the allocation are waited for, seconds.
 ORDER_OF_NODES_SECONDS: Final = 10.0
@@ -66,7 +67,7 @@ ORDER_OF_NODES_SECONDS: Final = 10.0
 TAKEOVER_SECONDS: Final = 5.0
 #: Least time between two layouts while nothing else happens, seconds.
 LAYOUT_SECONDS: Final = 1.0
-#: How often it is said that nodes are missing, seconds.
+#: How often it is logged that nodes are missing, seconds.
 REPORT_SECONDS: Final = 30.0
 #: Up to this number of launchers, each message is followed by a look at the whole job.
 SMALL_JOB: Final = 64
@@ -99,7 +100,7 @@ class JobPlan:
         grace_seconds: time between SIGTERM and SIGKILL, in which the SDK saves the last step.
         order_seconds: how long the site's order is waited for after a failure.
         node_seconds: how long the nodes of the first attempt are waited for.
-        wait_seconds: how long a job that has run waits for a node, unless its site says.
+        wait_seconds: how long a job that has run waits for a node, unless its site sets that.
         join_seconds: how long more nodes than `nodes_min` are waited for.
     """
 
@@ -179,8 +180,8 @@ class Coordinator:
         self._stop_cause: Failure | None = None
         self._writing_t = -math.inf  # when a launcher last reported a rank that writes
         self._held_t = -math.inf  # when one last reported that the site waits with the restart
-        #: Nodes with ranks of the running attempt that the site has quarantined.
-        self._quarantined: set[str] = set()
+        #: Nodes with ranks of the running attempt that the site has drained or quarantined.
+        self._drained: set[str] = set()
         #: Nodes whose killed ranks are no longer waited for. Once those end, they can run others.
         self._stuck: set[str] = set()
         self._failure: Failure | None = None
@@ -251,7 +252,7 @@ class Coordinator:
                 self._on_order(message, now)
             case Leaving():
                 self._on_leaving(node, message.reason, now)
-                if node == self.layout.coordinator:  # its successor must know why it is gone
+                if node == self.layout.coordinator:  # its successor needs the reason why it is gone
                     self._publish_layout(now)
             case Ping():
                 if message.writing and self.nodes[node].running == self.layout.attempt:
@@ -297,7 +298,7 @@ class Coordinator:
         return self._take_messages()
 
     def has_majority(self, now: float) -> bool:
-        """Return whether at least half as many launchers are heard as the job has nodes."""
+        """Return whether at least half as many launchers respond as the job has nodes."""
         return 2 * self._count_responsive(now) >= len(self.layout.slots)
 
     def claim(self, address: str, port: int, now: float) -> Claim:
@@ -355,7 +356,7 @@ class Coordinator:
             self._out.append((name, part if takes_part else start))
         self._unfinished = sum(layout.ranks)
         self._writing_t = -math.inf
-        self._quarantined.clear()
+        self._drained.clear()
         self._enter(Phase.RUNNING, now)
         self._publish_layout(now)
         return self.advance(now)
@@ -449,11 +450,11 @@ class Coordinator:
     def _on_service(self, name: str, *, taken_out: bool) -> None:
         self.nodes[name].taken_out = taken_out
         if not taken_out:
-            self._quarantined.discard(name)
+            self._drained.discard(name)
         elif self.phase is Phase.RUNNING and name in self._first_ranks:
-            if not self._quarantined:
+            if not self._drained:
                 self.log.append(f"the site has quarantined {name}: waiting for its replacement")
-            self._quarantined.add(name)
+            self._drained.add(name)
 
     def _on_order(self, order: RestartOrder, now: float) -> None:
         layout = self.layout
@@ -532,7 +533,7 @@ class Coordinator:
             other.join.site_acts for other in self.nodes.values() if not other.is_silent(now)
         )
         wait = self.plan.order_seconds if site_acts else SETTLE_SECONDS
-        if site_acts and is_planned and not self._quarantined:
+        if site_acts and is_planned and not self._drained:
             site_acts = False
             wait = LEAVING_SECONDS
         self._failure = Failure(
@@ -555,7 +556,7 @@ class Coordinator:
         """Return when to act on a failure. The site orders after the survivors have written."""
         if not failure.awaits_order:
             return failure.decide_t
-        seconds = REPLACEMENT_SECONDS if self._quarantined else self.plan.order_seconds
+        seconds = REPLACEMENT_SECONDS if self._drained else self.plan.order_seconds
         deadline = self._after_writing(failure.t + seconds, seconds)
         return max(deadline, self._held_t + self.plan.order_seconds)
 
@@ -623,7 +624,7 @@ class Coordinator:
         )
 
     def _may_restart(self, now: float) -> bool:
-        """End the job, or say how it begins again. Ranks may have saved while they ended."""
+        """End the job, or log how it restarts. Ranks may have saved while they ended."""
         cause = self._stop_cause
         plan = self.plan
         guarded = plan.guards_checkpoints if self._stop_is_own else plan.guards_orders
@@ -655,7 +656,7 @@ class Coordinator:
         self._enter(Phase.STOPPING, now)
 
     def _check_stopped(self, now: float) -> None:
-        """Go on when all ranks of the attempt are gone, without nodes whose ranks do not end."""
+        """Continue when all ranks of the attempt are gone, without nodes whose ranks do not end."""
         ignored = self._stuck.union(self.layout.without)
         left = [
             name

@@ -3,7 +3,7 @@
 One of the launchers also runs the coordinator. The others connect to it; when it is gone, the next
 of the deputies, in the order of the last layout, takes over.
 
-A launcher that starts late, on a repaired node or in a new pod, knows only the job's endpoint. So a
+A launcher that starts late, on a repaired node or in a new pod, has only the job's endpoint. So a
 launcher that took over writes its address into the job's folder of snapshots, which all nodes
 share. The file is a hint: it counts only while a coordinator answers there.
 
@@ -85,7 +85,8 @@ REQUEST_SECONDS: Final = 60.0
 REQUEST_WAITS_SECONDS: Final = (0.0, 2.0, 30.0, 120.0, 600.0)
 #: Launchers that a new spare asks whether they coordinate: the first in the order of takeovers.
 MEMBERS_NAMED: Final = 8
-#: A launcher that finds no coordinator, or none with its secret, says so after this time, seconds.
+#: A launcher that finds no coordinator, or none with its secret, logs that after this time,
+#: seconds.
 PATIENCE_SECONDS: Final = 15.0
 #: Time for the last messages to leave, seconds.
 LAST_SECONDS: Final = 1.0
@@ -98,7 +99,7 @@ _Result = TypeVar("_Result")
 
 
 class _Entry(msgspec.Struct, frozen=True):
-    """The file. `endpoint` tells this job from another submission of the same name."""
+    """The file. `endpoint` distinguishes this job from another submission of the same name."""
 
     endpoint: Address
     coordinator: Address
@@ -644,7 +645,7 @@ class CoordinatorLink:
         self._introduce()
 
     async def _send_claims(self, coordinator: Coordinator, former: Member) -> None:
-        """Let the former coordinator know of this one, in case it was only stalled or cut off.
+        """Notify the former coordinator of this one, in case it was only stalled or cut off.
 
         That must reach it before it takes the closed connections for lost nodes.
         """

@@ -1,4 +1,4 @@
-"""Which launchers know the whole job, and what the others get in its place.
+"""Choose the deputies, the launchers that get the job's full node list; trim it for the others.
 
 A list of all nodes for every node would cost the square of the job's size. So only the deputies get
 it: they can take over the coordination, and they describe the job to the site. In a small job

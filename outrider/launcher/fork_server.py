@@ -1,4 +1,4 @@
-"""The warm process of a launcher: it has torch loaded, and forks ranks from itself.
+"""The launcher's fork server: a warm process that has imported torch and forks the ranks.
 
 Importing torch takes seconds; forking takes milliseconds. The launcher starts this process as
 `PROGRAM FD MODULES LEFT_OUT SCRIPT_FOLDER`, and both sides send JSON objects, one per
@@ -455,7 +455,7 @@ def _touch_after_steps(path: str) -> None:
 
 
 def _check_process_group(site: SiteTimeouts) -> None:
-    """Say if the collectives' time-out does not fit. Only a rank knows it, by private names."""
+    """Warn if the collectives' time-out does not fit. Only a rank can read it, by private names."""
     with contextlib.suppress(AttributeError, RuntimeError, ValueError):
         distributed = sys.modules["torch"].distributed
         group = distributed.group.WORLD
@@ -525,7 +525,7 @@ def main() -> None:
     try:
         control.sendall(json.dumps(ready).encode() + b"\n")
     except ConnectionError:
-        return  # the launcher has given up meanwhile, and says why
+        return  # the launcher has given up meanwhile, and logs why
     step_flags = mmap.mmap(-1, mmap.PAGESIZE)
     # From here the closed socket shows the launcher's end, and the ranks' children are ended too.
     die_with_parent(os.getppid(), 0)

@@ -1,4 +1,4 @@
-"""Set up what the agent asks when a job hangs: PyTorch's flight recorder and NCCL's RAS.
+"""Enable the diagnostics that the agent reads in a hang: PyTorch's flight recorder, NCCL RAS.
 
 The variables go into the environment of the warm process, because that is what /proc shows of a
 forked rank, and the agent reads them there. A variable that the user has set is left alone.
@@ -16,7 +16,7 @@ from typing import Final
 
 from outrider.rank_environment import DUMP_FILES, DUMP_PIPE, RAS_ADDRESS
 
-#: PyTorch knows the names `TORCH_FR_*` from this version on, and warns of the older ones.
+#: PyTorch accepts the names `TORCH_FR_*` from this version on, and warns of the older ones.
 _NEW_NAMES_SINCE: Final = (2, 9)
 _BUFFER_SIZES: Final = ("TORCH_FR_BUFFER_SIZE", "TORCH_NCCL_TRACE_BUFFER_SIZE")
 #: The default of newer versions; in older ones the recorder is off.

@@ -1,4 +1,4 @@
-"""Name the rank of a hang, from the Python stacks of a node's ranks."""
+"""Identify the rank that causes a hang, from the Python stacks of a node's ranks."""
 
 from collections import defaultdict
 from collections.abc import Mapping
@@ -11,7 +11,7 @@ _Stack = tuple[tuple[Frame, int], ...]
 
 
 def describe_hang(dumps: Mapping[int, str]) -> list[str]:
-    """Return a verdict, and a line for each group of ranks that stand at the same place.
+    """Return a verdict, and a line for each group of ranks that are blocked at the same location.
 
     Args:
         dumps: rank -> what faulthandler wrote of its main thread; empty: it did not answer.

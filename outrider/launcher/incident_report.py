@@ -1,4 +1,4 @@
-"""Show the incidents of the site that `--watch` started in the job's terminal."""
+"""Print incidents in the job's terminal under `outrider run --watch`."""
 
 import asyncio
 import http.client
@@ -32,11 +32,11 @@ class _Incident(msgspec.Struct, frozen=True):
 
 
 class IncidentReport:
-    """Says once of each confirmed incident that it is open, and once that it has ended.
+    """Reports once for each confirmed incident that it is open, and once that it has ended.
 
     Args:
         config: the site's configuration file.
-        describe_hang: returns lines on where the ranks stand.
+        describe_hang: returns lines on where the ranks are blocked.
         last_step_t: returns the wall-clock time of the job's last step; 0: there is none.
     """
 

@@ -1,6 +1,6 @@
-"""Where the launchers of a job on several nodes get the secret that they prove to each other.
+"""Find the shared secrets with which the launchers of a multi-node job authenticate each other.
 
-A launcher cannot know what its node shares with the others. So it takes a secret from each place
+A launcher cannot know what its node shares with the others. So it takes a secret from each source
 that they may share: the snapshot folder, the site and the user's home folder. Any one that both
 sides of a connection have is enough. A secret that the user gives is the only one.
 
@@ -52,7 +52,7 @@ ReadSecrets = Callable[[], tuple[bytes, ...]]
 
 @dataclass(slots=True)
 class _Source:
-    """One place with secrets.
+    """One source of secrets.
 
     Attributes:
         first, newest: what it gave first, which the running launchers have, and what it gave last,
@@ -130,7 +130,7 @@ class JobSecrets:
 
 
 def default_sources(job: str, snapshots: str, agent: str) -> dict[str, ReadSecrets]:
-    """Return the places that nodes may share. `snapshots`, `agent`: paths; empty: there is none."""
+    """Return the sources that nodes may share. `snapshots`, `agent`: paths; empty: none."""
     folders = []
     if snapshots:
         try:

@@ -37,9 +37,9 @@ class Join(_Message, tag="join", frozen=True, kw_only=True):
         attempt: the attempt whose ranks run here; 0: none.
         site_acts: the node's agent belongs to a site that restarts jobs by itself.
         is_new: this launcher has just started, or the site has just released its node.
-        takes_parts: it knows that a `Start` or a `Layout` may lack the other nodes.
+        takes_parts: it accepts that a `Start` or a `Layout` may lack the other nodes.
         wait_seconds, node_failure_seconds: these settings of its site; None: it has none.
-        is_quarantined: its scheduler has started it on a node that the site has taken out.
+        is_quarantined: its scheduler has started it on a node that the site has quarantined.
         former_rank: its first rank in the allocation before, whose copies its agent keeps.
         preflight: a node that failed gets no ranks, and one without a verdict is the last choice.
     """
@@ -141,7 +141,7 @@ class Claim(_Message, tag="claim", frozen=True, kw_only=True):
     """From one coordinator to another that a stall or a partition left: the weaker one follows.
 
     Attributes:
-        strength: its attempt, the launchers that it hears, whether it took over, and its node.
+        strength: its attempt, the launchers that respond to it, whether it took over, and its node.
     """
 
     launch: str
@@ -157,7 +157,7 @@ FromLauncher = Join | RankExit | Ended | Ping | Leaving | RestartOrder | Claim
 
 
 class Member(msgspec.Struct, frozen=True, array_like=True):
-    """A launcher, as the others know it. They take over the coordination in the listed order."""
+    """A launcher, as the others see it. They take over the coordination in the listed order."""
 
     node: str
     address: str

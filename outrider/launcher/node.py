@@ -1,4 +1,4 @@
-"""The launcher of one node: starts and ends ranks as the coordinator says, and reports their ends.
+"""The launcher of one node: starts and stops ranks for the coordinator, and reports exits.
 
 Ranks are children of the warm process (`fork_server`), so a launcher that hangs does not hold them
 up.
@@ -305,7 +305,7 @@ class Launcher:
                 assert_never(message)
 
     def _report_spares(self, layout: Layout) -> None:
-        """Let the site know of spares that joined or left since the attempt began."""
+        """Notify the site of spares that joined or left since the attempt began."""
         start = self._start
         if start is None or self._agent is None or self._stopping or start.is_part:
             return

@@ -172,7 +172,7 @@ class RankOutput:
             stream.rest = b""
 
     def _rotate(self, stream: _Stream) -> None:
-        """Empty a file that has become too long; its rank goes on appending to it.
+        """Empty a file that has become too long; its rank keeps appending to it.
 
         What the rank writes between the last read and the truncation is lost, as with logrotate.
         """

@@ -26,7 +26,7 @@ PORT_OFFSET: Final = 1000
 
 
 class NodeResult(msgspec.Struct, frozen=True):
-    """What a check tells the launcher of one node.
+    """What a check reports to the launcher about one node.
 
     Attributes:
         nodes_left: how many of all nodes have not failed; None: it is not known.

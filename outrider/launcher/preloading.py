@@ -77,7 +77,7 @@ class _ImportReader:
     """Follows imports in the order in which they run, up to the first possible effect.
 
     Args:
-        reads_all: go on after that effect.
+        reads_all: continue after that effect.
 
     Attributes:
         files: those that were read.

@@ -62,7 +62,7 @@ class RankMemory:
         }
 
     def discard_copies(self) -> None:
-        """Free all copies: the job goes on without this node."""
+        """Free all copies: the job continues without this node."""
         for files in self._files.values():
             os.ftruncate(files.copies, 0)
 

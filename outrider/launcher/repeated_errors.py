@@ -1,4 +1,4 @@
-"""Recognize an error that a restart has not cured, and that the catalogue says none will."""
+"""Recognize an error that recurs after a restart and that, by the catalogue, no restart fixes."""
 
 import re
 from typing import Final

@@ -1,4 +1,4 @@
-"""Decide whether the launchers restart a job after a failure for which no order came."""
+"""Decide whether the launchers restart a failed job themselves when the site sends no order."""
 
 from dataclasses import dataclass
 from typing import Final

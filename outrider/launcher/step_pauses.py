@@ -1,4 +1,4 @@
-"""Notice that a job makes no steps, also before the witnesses know its pace."""
+"""Detect that a job makes no steps, even before the witnesses have measured its step time."""
 
 from typing import Final
 
