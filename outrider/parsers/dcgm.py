@@ -1,4 +1,4 @@
-"""GPU series of dcgm-exporter and of Outrider's agent -> measure, one name for both.
+"""Map the GPU metric names of dcgm-exporter and of Outrider's agent to common names.
 
 Sources: dcgm-exporter's counters files, DCGM's field identifiers, NVML's clocks event reasons,
 `outrider.metrics`. `DCGM_FI_DEV_XID_ERRORS` holds the last code that was seen and keeps it:

@@ -13,7 +13,7 @@ from typing import Final
 
 from outrider.errors import OutriderError
 
-#: Cached label blocks: a node's page has a few hundred, a fleet's dump a hundred thousand.
+#: Cached label blocks: a node's scrape has a few hundred, a fleet's dump a hundred thousand.
 _MEMO_MAX: Final = 200_000
 #: DCGM's values for "no value" (dcgm_structs.h: DCGM_INT32_BLANK, _INT64_BLANK, _FP64_BLANK, and
 #: the 16 values after each).
@@ -29,7 +29,7 @@ _UNKNOWN: Final = frozenset({"n/a", "[n/a]", "na", "nan", "unknown", "[not suppo
 
 @dataclass(frozen=True, slots=True)
 class Sample:
-    """One sample; `value` is None if the exporter does not know it.
+    """One sample; `value` is None if the exporter has no value.
 
     `labels` is shared between samples: do not change it.
     """
@@ -52,7 +52,7 @@ def known_value(value: float) -> float | None:
 
 @dataclass(slots=True)
 class ExpositionReader:
-    """Parser of metrics pages; `t` is the time of the current scrape in seconds.
+    """Parser of Prometheus scrapes; `t` is the time of the current scrape in seconds.
 
     `convert` is applied to every number; by default, NaN and DCGM's blanks become None. `stamp` is
     the word after the last sample's value, which is its time; "" if it has none.

@@ -1,4 +1,4 @@
-"""Port, disk, memory and boot series -> measure, one name for all exporters.
+"""Map the exporters' names of port, disk, memory and boot metrics to common names.
 
 The exporters are node_exporter and Outrider's agent. `raw_lane` counts errors before correction,
 which are normal on a fast link. Sources: node_exporter's collectors `infiniband`, `ethtool`,

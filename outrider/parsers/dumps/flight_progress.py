@@ -1,4 +1,4 @@
-"""How far a rank is in each process group, by its flight record.
+"""Summarize a rank's progress in each process group, from its flight recorder dump.
 
 Agents send this to the witnesses, and `outrider inspect` judges saved dumps by it.
 """

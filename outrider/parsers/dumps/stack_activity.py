@@ -2,8 +2,8 @@
 
 It waits in a collective, in storage, in the GPU driver or for data, compiles, and so on.
 
-The innermost frames decide; a frame's file says more than its function, because `wait`, `get` and
-`read` exist everywhere.
+The innermost frames decide; a frame's file is more informative than its function, because `wait`,
+`get` and `read` exist everywhere.
 """
 
 import re

@@ -1,4 +1,4 @@
-"""Group the stacks of running ranks by the place where they stand."""
+"""Group the ranks of a stalled job by the code location that their stacks show."""
 
 import re
 from collections import defaultdict
@@ -36,7 +36,7 @@ def stacks_data(stacks: Mapping[int, Sequence[str]]) -> SignalData:
 
 
 def group_by_place(stacks: Mapping[int, Iterable[str]]) -> list[StackPlace]:
-    """Return the places of ranks.
+    """Return the stack locations of ranks.
 
     Args:
         stacks: rank -> the lines of its training thread in faulthandler's form; none: no answer.

@@ -1,4 +1,4 @@
-"""Stack dumps of py-spy and faulthandler, and kernel text, in sections.
+"""Parse stack dumps of py-spy and faulthandler, and kernel text, in sections.
 
 A section begins with `==> NODE rank R pid P state S <==`. A file without sections is one process
 after another, each with py-spy's `Process PID:` or faulthandler's first thread at its start.

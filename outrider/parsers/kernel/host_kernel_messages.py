@@ -211,7 +211,7 @@ class BlockedTask:
     def add(self, signal: Signal) -> Signal | None:
         """Return the signal to pass on, or None.
 
-        A stack frame is passed on only if it says more precisely what the task waits for, and then
+        A stack frame is passed on only if it shows more precisely what the task waits for, and then
         as the task's own event with `waits_for`. Consumers need no memory of stacks, and a flood of
         frames stays cheap.
         """
@@ -392,7 +392,7 @@ _NIC_NOT_STARTED: Final = re.compile(
 
 
 def read_netdev(text: str) -> Signal | None:
-    """Parse what all network drivers say alike, such as `ens3f0np0: NIC Link is Down`."""
+    """Parse the messages common to all network drivers, such as `ens3f0np0: NIC Link is Down`."""
     if old := _WATCHDOG.search(text):  # before Linux 6.10
         return kernel_signal("nic_weak", text, nic=old["name"])
     match = _NETDEV.match(text)
@@ -643,7 +643,7 @@ def read_ceph(text: str) -> Signal | None:
 
 
 def _event(event: str, **data: Any) -> Reader:
-    """Return a reader for lines whose literal is enough to know the event."""
+    """Return a reader for lines whose literal is enough to identify the event."""
     return lambda text: kernel_signal(event, text, data=data)
 
 

@@ -1,8 +1,8 @@
-"""Rules for what tools and services report of a machine, in the output of any program.
+"""Parse driver, GPU and limit errors that user-space tools and services print about a machine.
 
 `nvidia-smi`, the CUDA runtime and frameworks on it, the fabric manager, systemd, Kubernetes and
-Slurm say in fixed words that a driver, a GPU or a limit is in the way. The kernel does not write
-these lines, so a witness never acts on one alone. Lines whose words alone say what is wrong are
+Slurm report in fixed words that a driver, a GPU or a limit is in the way. The kernel does not write
+these lines, so a witness never acts on one alone. Lines whose words alone show what is wrong are
 entries of `catalogue/messages/tools.toml`.
 
 Sources: NVML and CUDA error strings (`nvmlErrorString`, `cudaGetErrorString`), open-gpu-kernel-

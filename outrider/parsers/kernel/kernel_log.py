@@ -58,7 +58,7 @@ def _address(text: str) -> str | None:
 
 
 def message_signal(found: MessageMatch, text: str) -> Signal | None:
-    """Return the signal of a line that an entry of the catalogue knows; None if it is no cause."""
+    """Return the signal of a line that a catalogue entry matches; None if it is no cause."""
     entry, parts = found
     if entry.role != "cause":
         return None

@@ -1,1 +1,1 @@
-"""What all logs have in common: prefixes, wrappers, mentions, and the search for lines."""
+"""Preprocessing for all logs: line prefixes, wrappers, quoted messages and fast line search."""

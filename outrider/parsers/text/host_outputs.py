@@ -1,4 +1,4 @@
-"""The output of one command on several machines, as `pdsh`, `clush` and Ansible print it."""
+"""Split the output of `pdsh`, `clush` and Ansible by the host that printed it."""
 
 import re
 from collections.abc import Iterable, Iterator

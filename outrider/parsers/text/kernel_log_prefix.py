@@ -104,7 +104,7 @@ _BROADCAST: Final = re.compile(
     r" ?kernel: ?(?:\[ *(?P<seconds>\d+\.\d+)\] ?)?(?P<message>.*)", re.DOTALL
 )
 #: talosctl dmesg: `10.0.0.7: kern: warning: [2026-03-12T07:10:02.123456789Z]: `. The number of a
-#: line may stand before it.
+#: line may precede it.
 _TALOS: Final = re.compile(
     r"(?:\d+:(?=[\d.]{7,15}: ))?(?P<host>[\w.:-]+): (?P<facility>\w+): *\w+: "
     r"\[(?P<date>\d{4}-\d\d-\d\d)T(?P<time>\d\d:\d\d:\d\d)"
@@ -350,7 +350,7 @@ def _journal_text(value: Any) -> str | None:
     return None
 
 
-#: Where one of the prefixes that `split_record` knows may begin.
+#: Where one of the prefixes that `split_record` recognizes may begin.
 _PREFIX: Final = re.compile(
     r"\[ *\d+\.\d|\[\w{3} ?\w{0,3} +\d+ \d\d:|\[\w{3}\d\d \d\d:|\[ *[+<] *\d|<\d{1,3}>"
     r"|\b\d{1,3},\d+,\d+,|\b(?:kern|user|daemon|syslog) *:\w+ *: "

@@ -1,4 +1,4 @@
-"""Who printed a line, and when, by its prefix.
+"""Parse a log line's prefix for the rank, host and time at which it was printed.
 
 Called only for lines that match a rule, never for every line of a log. Sources: PyTorch's c10
 logger (`[rank3]:[E1103 04:13:00.5 ProcessGroupNCCL.cpp:632]`), torchrun `--tee` (`[default3]:`),

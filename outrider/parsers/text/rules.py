@@ -98,7 +98,7 @@ NO_DETAILS: Final = Details()
 
 
 class Step(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
-    """The figures of a step line.
+    """The metrics of a step line.
 
     Attributes:
         number: the step; None: the line does not say.
@@ -119,7 +119,7 @@ class Record(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, gc=F
     `wall` is in seconds since 1970 on the printer's clock, whose time zone is unknown; with
     `yearless`, the year is a guess. `rank`, `node`, `gpu`, `pid` and `local_rank` identify the
     printer of the line, unless the line names the process that it is about. A step line has a
-    `step`, every other line has `details`. `entry`: what the catalogue knows of the line.
+    `step`, every other line has `details`. `entry`: the line's entry in the catalogue.
     """
 
     kind: str

@@ -1,10 +1,10 @@
-"""Remove what collectors, exports, terminals and people put around the lines of a log.
+"""Unwrap log lines from container, journal, JSON, CSV, terminal and mail formats.
 
 A log that a container runtime, a log store or a mail has passed on is then read like the log
 itself. `Unwrapper` recognises by a log's beginning what is around its lines; a log without any of
 it costs nothing more. Each line keeps its number: where a record has several lines, its message
-stands in the line that held it, and the others become empty. Only an export or a paste that has
-all its records in one line gets a line for each.
+stays in the line that held it, and the others become empty. Only an export or a paste that has all
+its records in one line gets a line for each.
 
 Sources: Docker's json-file driver, the CRI log format (`TIME stdout F text`), systemd's journal
 export formats, `dmesg --json`, and the JSON of Fluent Bit, Loki, CloudWatch, Cloud Logging,
@@ -110,11 +110,11 @@ _HOSTS: Final = (
 TITLE_ROWS_MAX: Final = 6
 _INSIDE: Final = ("_source", "result", "jsonPayload", "attributes", "fields")
 _TIMES: Final = ("time", "@timestamp", "timestamp", "_time", "date", "ts")
-#: A record with one of these is not a line of a log: a trainer's figures, a trace, a flight record.
+#: A record with one of these is not a line of a log: a trainer's metrics, a trace, a flight record.
 _OTHERS: Final = frozenset(
     {"loss", "step", "iteration", "global_step", "kind", "pg_status", "pg_config", "entries"}
 )
-#: The message says itself when it was written, or is a part of a record that does.
+#: The message has a timestamp of its own, or is a part of a record that does.
 _DATED: Final = re.compile(
     r"<\d{1,3}>|\d{1,3},\d+,\d+,|\[ *\d+\.\d+\]|\[?(?:[A-Z][a-z]{2} )?[A-Z][a-z]{2} +\d{1,2} \d\d:"
     r"|\[?\d{4}[-/]\d\d[-/]\d\d|kern +:|\[rank\d+\]:\[[EWI]\d{3,4} "
@@ -582,7 +582,7 @@ def _starts(pattern: bytes) -> Callable[[Sequence[bytes]], bool]:
 
 
 _TIME: Final = rb"\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d(?:\.\d+)?(?:Z|[+-]\d\d:\d\d)"
-#: What stands in place of newlines in a text that Python, rsyslog or a paste has made one line of.
+#: What replaces newlines in a text that Python, rsyslog or a paste has made one line of.
 _LOST_NEWLINE: Final = re.compile(
     rb"(?<!\\)\\n|#012|\r(?=[A-Z][a-z]{2} [ \d]\d \d\d:)|(?<!kernel:)[ \r](?=\[ *\d+\.\d{6}\] )"
 )
@@ -631,7 +631,7 @@ def _layer_around(lines: Sequence[bytes]) -> Callable[..., Layer] | None:
 
 
 #: What follows a machine's name, a file and line number or a time; removed only if a form that
-#: Outrider knows stands behind it.
+#: Outrider recognizes follows it.
 _NAMED_PREFIXES: Final = (rb"\[pod/[\w.-]+/[\w.-]+\] ", rb"[\w.-]+ +\| ", rb"[\w./-]+:(?:\d+:)? ?")
 _PREFIXES: Final = (rb"[ \t]+", _TIME + rb" ", _TIME + rb" [\w./-]+ ", *_NAMED_PREFIXES)
 _NAME_BEFORE: Final = re.compile(rb"\[?[A-Za-z./][\w./-]*(?=[\]:]| +\|)")

@@ -1,4 +1,4 @@
-"""Structured reports of tools, as fields: `nvidia-smi -q [-x]`, `dcgmi diag -j`, `sinfo`, `sacct`.
+"""Parse the reports of `nvidia-smi -q [-x]`, `dcgmi diag -j`, `sinfo` and `sacct` into fields.
 
 Of `ibstat` and of the tables of `nvidia-smi` and `dcgmi diag`, only a form without any complaint is
 a report. The others are read line by line, as they are inside a log
@@ -49,7 +49,7 @@ ATTACHED_GPUS: Final = "nvidia-smi attached_gpus: "
 _XML: Final = re.compile(r"\A(?:.*\n){0,6}?\s*(?:<\?xml.*|<!DOCTYPE.*)?<nvidia_smi_log>")
 _QUERY: Final = re.compile(r"\A(?:.*\n){0,3}?=+NVSMI LOG=+")
 QUERY_LINE: Final = re.compile(r"\s|$|GPU [\dA-Fa-f]{4,8}:|[A-Z][\w ]{1,40} {2,}: |=+NVSMI")
-#: What stands between the reports of several machines: the command, a ruler or a name in one.
+#: What comes between the reports of several machines: the command, a ruler or a name in one.
 _BETWEEN_QUERIES: Final = re.compile(
     r".{0,200}[$#%] (?:ssh \S+ )?(?:sudo )?nvidia-smi -[qa]|[-=#*]{2,200}+ ?[\w.-]{0,64}+ ?[-=#*]*"
 )

@@ -1,4 +1,4 @@
-"""Recognise what the tools of a machine print, alone or several in one capture.
+"""Recognise the output of diagnostic tools, alone or several in one captured file.
 
 Sources: the output of nvidia-smi, rocm-smi, npu-smi, dcgmi, rdma-core's tools, nccl-tests and
 PyTorch's `collect_env`.

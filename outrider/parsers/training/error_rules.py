@@ -59,7 +59,7 @@ _SECONDARY_TEXTS: Final = (
     "terminated with the following error",
     "died with <Signals.SIG",
 )
-#: Errors of `conda activate`, after which a batch script goes on.
+#: Errors of `conda activate`, after which a batch script continues.
 _CONDA_ERRORS: Final = ("CondaError", "CommandNotFoundError")
 #: Types and texts of a program's own mistakes, even if they have words of the two lists above.
 _USER_ERROR_TYPES: Final = ("AttributeError", "TypeError", "ValueError", "ImportError", "NameError")
@@ -487,7 +487,7 @@ _EXCEPTIONS: Final[Gates] = (
     ),
     gate("Exception ignored in", rule("ignored_traceback", "Exception ignored in")),
     gate("above exception", rule("chained_frame", "above exception", _CHAINED)),
-    # multiprocessing cannot remove its temporary folder on NFS, and goes on.
+    # multiprocessing cannot remove its temporary folder on NFS, and continues.
     gate("resource busy: '.nfs", rule("ignored_exception", "resource busy")),
     gate("Error", rule("exception", "Error", _EXCEPTION, convert=_classify_exception)),
     gate(

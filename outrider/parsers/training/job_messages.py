@@ -1,4 +1,4 @@
-"""Join what the parsers read of a job's line with the line's entry in the catalogue of messages."""
+"""Match a parsed line of a training log with its entry in the catalogue of messages."""
 
 from collections.abc import Callable
 from typing import Final
@@ -34,7 +34,7 @@ _PLAIN_QUOTES: Final = str.maketrans("\u2018\u2019\u201c\u201d", "''\"\"")
 def with_entry(
     record: Record | None, line: str, book: MessageBook, year: int, above: Callable[[], str] = str
 ) -> Record | None:
-    """Return the record of a line with its entry; None if no parser and no entry knows the line.
+    """Return the record of a line with its entry; None if no parser and no entry matches the line.
 
     Args:
         record: what a parser has read of the line.

@@ -1,4 +1,4 @@
-"""Rules for the start of a job, and for what launchers say about the end of a process.
+"""Rules for log lines about a job's start, and for launchers' reports of process exits.
 
 A launcher often names machine and process in lines of their own, below or above the line that says
 what happened: those give records `process_place`.

@@ -42,7 +42,7 @@ _RATES: Final = ("train learning rate", "learning rate", "train lr", "lr")
 _NOT_TRAINING: Final = re.compile(r"\b(?:eval\w*|val|valid\w*|test|dev|scale|vs)\b")
 _TENSORBOARD_COLUMNS: Final = ["wall time", "step", "value"]
 _LOG_HISTORY: Final = re.compile(r'"log_history"\s*:\s*\[')
-#: A JSON object, which may stand below a few comments, titles or a fence of Markdown.
+#: A JSON object, which may follow a few comments, titles or a fence of Markdown.
 _JSON_START: Final = re.compile(r"\{|(?:[^\n{]{0,400}\n){1,6}\{\s*\"")
 _STATE_STEPS: Final = re.compile(rb'"(?:global_step|max_steps)"\s*:\s*(\d{1,18})')
 #: An empty row, a rule, or a fence of Markdown.
@@ -54,7 +54,7 @@ _HEAD_BYTES: Final = 1 << 16
 
 
 class Point(NamedTuple):
-    """The figures of one step. `line`: in the file, or the number of an event; from 1.
+    """The metrics of one step. `line`: in the file, or the number of an event; from 1.
 
     `name`: of the loss, in plain words. `has_moving_target`: the loss need not fall.
     """
@@ -69,7 +69,7 @@ class Point(NamedTuple):
 
 
 class _Columns(NamedTuple):
-    """Where a table has the figures of one run."""
+    """Where a table has the metrics of one run."""
 
     loss: int
     grad_norm: int | None
@@ -107,7 +107,7 @@ def _title_rows(lines: list[str]) -> int:
 
 
 def _first_rows(lines: list[str]) -> list[str]:
-    """Return a header with its first row of figures, which may be below a row of units."""
+    """Return a header with its first row of metrics, which may be below a row of units."""
     lines = lines[:1] + list(filter(None, lines[1:4]))
     return lines[:2] if _begins_table(lines[:2]) else lines[:3]
 

@@ -47,6 +47,6 @@ def has_moving_target(low: str, before_loss: str) -> bool:
 
 
 def is_among_moving_targets(loss: str, names: Iterable[str]) -> bool:
-    """Return the same for the name of a loss, and the names of all figures that come with it."""
+    """Return the same for the name of a loss, and the names of all metrics that come with it."""
     line = " ".join(f"{name}=0" for name in names).lower()
     return has_moving_target(line, loss.lower().partition("loss")[0])

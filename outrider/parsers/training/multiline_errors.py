@@ -1,4 +1,4 @@
-"""Read reasons that are known only by their place: after `Last error:`, or ending a traceback."""
+"""Parse error messages that span lines: after `Last error:`, or at the end of a traceback."""
 
 import re
 from collections.abc import Sequence
@@ -47,7 +47,7 @@ def with_own_reasons(
     book: MessageBook,
     tracebacks: Sequence[Traceback] | None = None,
 ) -> Records:
-    """Add to the records of a block what is known only by its place.
+    """Add to the records of a block what only its position in the log identifies.
 
     Args:
         outline: the different lines of the block, without their digits.
@@ -116,7 +116,7 @@ def _with_continuation(
 
 
 def _with_reason_of_graph(record: Record, lines: list[str], year: int, book: MessageBook) -> Record:
-    """Return TensorFlow's exception with its reason, which stands between a stack and a node."""
+    """Return TensorFlow's exception with its reason, which comes between a stack and a node."""
     for above, line in pairwise(lines):
         if HEADER in line:
             break

@@ -156,14 +156,14 @@ def _loss(low: str) -> re.Match[str] | None:
 
 
 class _MetricSpan(NamedTuple):
-    """Where a line has a figure."""
+    """Where a line has a metric."""
 
     name: str
     start: int
     end: int
 
 
-#: Figures of a step line, in the order of `_Values`.
+#: Metrics of a step line, in the order of `_Values`.
 _NAMES: Final = (
     "step",
     "total",
@@ -183,7 +183,7 @@ _ABSENT: Final = (None,)
 
 @dataclass(frozen=True, slots=True)
 class _StepMetrics:
-    """All figures of a line; of what step, and in which unit the step's duration is.
+    """All metrics of a line; of what step, and in which unit the step's duration is.
 
     `may_have_prefix`: the line has something that may be a rank's tag or a time stamp.
     """
@@ -213,8 +213,8 @@ def parse_step(line: str, year: int) -> Record | None:
     return _step_record(line, tuple(map(values.get, _NAMES)), year, found)
 
 
-#: The `log.txt` of build-nanogpt, which does not name its losses. Below 1, such a figure may as
-#: well be an accuracy.
+#: The `log.txt` of build-nanogpt, which does not name its losses. Below 1, such a value may as well
+#: be an accuracy.
 _UNNAMED_LOSS: Final = re.compile(
     r"(\d{1,12}) (?:train (nan|inf|[1-9]\d{0,17}\.\d{6})|val (nan|inf|[1-9]\d{0,17}\.\d{4}))"
 )
@@ -236,7 +236,7 @@ def parse_unnamed_loss(line: str) -> Record | None:
 
 
 def _find_metrics(low: str) -> _StepMetrics | None:
-    """Return the figures of a step line in lower case; None: it has no step.
+    """Return the metrics of a step line in lower case; None: it has no step.
 
     Which characters they are depends on the line without its digits alone, as long as no number
     has more digits than the patterns above allow.
@@ -282,7 +282,7 @@ def _find_metrics(low: str) -> _StepMetrics | None:
 
 
 def _is_in_metrics(low: str, at: int) -> bool:
-    """Return whether a place is within a dictionary of metrics, and not after one of settings."""
+    """Return whether a position is in a dictionary of metrics, and not after one of settings."""
     is_inside = low.count("{", 0, at) > low.count("}", 0, at)
     return is_inside and ("learning_rate" in low or "epoch" in low or "grad_norm" in low)
 
@@ -373,7 +373,7 @@ class StepParser:
     """Parses the step lines of one log; gives the same records as `parse_step`, but faster.
 
     A job prints step lines that differ in their digits only. Once such a form has occurred twice,
-    one pattern reads all figures of a line.
+    one pattern reads all metrics of a line.
     """
 
     def __init__(self) -> None:
@@ -411,7 +411,7 @@ class StepParser:
         at = 0
         for name, start, end in fields:
             if start < at or line[start - 1 : start].isdigit() or line[end : end + 1].isdigit():
-                return  # figures overlap, or a number is longer than the patterns allow
+                return  # metrics overlap, or a number is longer than the patterns allow
             mantissa, exponent, power = line[start:end].partition(
                 "e" if "e" in line[start:end] else "E"
             )
@@ -727,7 +727,7 @@ _TEST_LINE: Final = (
     + _RESULT
 )
 
-#: Lines that are no steps, and whose figures are not judged. `progress`: an epoch has a result.
+#: Lines that are no steps, and whose metrics are not judged. `progress`: an epoch has a result.
 #: `loss_line` only shows a training: a bar is drawn once more after the error that ends its run.
 #: `script_end`: scripts print these words after a failed command too, so they excuse no error.
 RESULT_GATES: Final[Gates] = (

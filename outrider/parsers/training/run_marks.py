@@ -48,7 +48,7 @@ class Mark(NamedTuple):
 
 
 def find_marks(block: bytes, first_line: int) -> list[Mark]:
-    """Return the marks in a block of whole lines, in their order."""
+    """Return the markers in a block of whole lines, in their order."""
     matches = sorted(
         (start, kind, b"".join(match.groups()), line)
         for literal, kind, pattern in _MARKERS

@@ -49,7 +49,7 @@ def _signal_name(groups: Groups) -> Groups:
 
 #: The words of a regular end or of a cancellation mean neither in the message of an error.
 _NO_ERROR: Final = r"^(?:(?!(?:Error|Exception|ERROR): (?!\d)).)*?"
-#: What stands before a job's state in the output of scontrol, seff and sacct.
+#: What precedes a job's state in the output of scontrol, seff and sacct.
 _JOB_STATE: Final = r"(?:State[=:] ?|^\d[\w.+]{0,30}(?:  |\|).{0,120}?[ |])"
 _SLURM: Final[Gates] = (
     gate("Out Of Memory", rule("slurm_oom", ": task", r"(?P<node>[\w.-]{1,120}): tasks? \d")),

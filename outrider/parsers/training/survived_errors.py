@@ -1,4 +1,4 @@
-"""Keep errors after which a program goes on from hiding the failure below them.
+"""Drop errors that a program survived, so that they do not hide the later, fatal one.
 
 Only errors of the program are left out, and only if another failure follows.
 """

@@ -1,7 +1,7 @@
 """Parse Python's tracebacks: their frames, chained exceptions, rank, and whether they were handled.
 
-The lines of ranks are told apart by their prefixes. Where processes without a prefix print at the
-same time, their tracebacks are read as one that has several exceptions.
+The lines of ranks are distinguished by their prefixes. Where processes without a prefix print at
+the same time, their tracebacks are read as one that has several exceptions.
 """
 
 import re
@@ -124,7 +124,7 @@ class Traceback:
     Attributes:
         lines: the numbers of its lines.
         is_handled: Python or a library has printed it, and the process has continued.
-        ignored_lines: those that Python says it has ignored, unless they are of a save at exit.
+        ignored_lines: those that Python reports as ignored, unless they are of a save at exit.
         mentions_save: one of its lines has a word for saving a checkpoint.
     """
 

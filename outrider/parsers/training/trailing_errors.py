@@ -1,7 +1,7 @@
-"""Find the complaint with which a log ends, for `outrider inspect` and for the agent.
+"""Find the error message with which a log ends, for `outrider inspect` and for the agent.
 
-Shells, schedulers and libraries print many complaints after which a job goes on. Such a line names
-a cause only if the job ends right after it, and nothing else says why.
+Shells, schedulers and libraries print many errors after which a job continues. Such a line names a
+cause only if the job ends right after it, and nothing else explains why.
 """
 
 import re
