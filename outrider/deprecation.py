@@ -1,4 +1,4 @@
-"""The warning for a name that an earlier release offered, and that keeps working."""
+"""Deprecation warnings for names of earlier releases that still work."""
 
 import functools
 import operator

@@ -9,7 +9,7 @@ class InputError(OutriderError):
     """A file or value that cannot be used.
 
     Args:
-        message: what is wrong, without the place.
+        message: what is wrong, without the location.
         file: path of the file, if there is one.
         line: line number, 1-based, if it is known.
         key: dotted key inside the file, if there is one.

@@ -1,7 +1,7 @@
-"""Numbers of stored formats, and the refusal of one that a later release has written.
+"""Version numbers of stored formats; data that a later release has written is refused.
 
-What names no format has format 1. A reader never skips a later format as if it were damaged: it
-would go on with an older state, and then write over the newer one.
+Data without a version has format 1. A reader never skips a later format as if it were damaged: it
+would continue with an older state, and then write over the newer one.
 """
 
 from outrider import __version__

@@ -1,4 +1,4 @@
-"""Which spellings are names of one host: those that differ in case, or by a missing domain."""
+"""Match host names that differ only in letter case or by a missing domain."""
 
 from collections.abc import Iterable
 

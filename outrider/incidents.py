@@ -39,7 +39,7 @@ OBSERVED = "mode observe"
 NEEDS_APPROVAL = "mode advise"
 #: Actions by which nothing is done about the fault.
 WITHOUT_EFFECT = ("page", "release")
-#: Culprits that are a part of a machine: the whole machine is taken out of service.
+#: Culprits that are a part of a machine: the whole machine is drained or quarantined.
 OF_A_MACHINE = frozenset({"gpu", "node", "nic", "link"})
 
 
@@ -104,7 +104,7 @@ def confirmation(t: float, kind: str, subject: Subject, text: str) -> Evidence:
 
 
 class ReplayVerdict(msgspec.Struct, frozen=True, kw_only=True):
-    """What a replay showed of the `step` that went wrong. `data` includes the program."""
+    """What a rerun showed of the `step` that went wrong. `data` includes the program."""
 
     cause: Literal["hardware", "data"]
     sure: bool
@@ -128,10 +128,10 @@ class FaultDetails(msgspec.Struct, kw_only=True, omit_defaults=True):
         ports: number of affected network ports.
         exit_code: of a process; negative for a signal.
         last_seq: number of the last heartbeat.
-        silent_since: when the node was last heard, seconds on the witness's clock.
+        silent_since: when the node's last heartbeat arrived, seconds on the witness's clock.
         sticky: the fault does not pass by itself.
         replay: the steps that the job's restart runs again, or skips.
-        verdict: of the replay that found the fault.
+        verdict: of the rerun that found the fault.
     """
 
     attempt: int | None = None
@@ -155,7 +155,7 @@ class FaultDetails(msgspec.Struct, kw_only=True, omit_defaults=True):
 
     @property
     def awaits_verdict(self) -> bool:
-        """Whether the fault asks for a replay, whose verdict is to replace it."""
+        """Whether the fault asks for a rerun, whose verdict is to replace it."""
         return self.replay is not None and self.verdict is None
 
     def update(self, newer: "FaultDetails") -> bool:
@@ -177,7 +177,8 @@ class VoteDetails(FaultDetails, kw_only=True, omit_defaults=True):
     Attributes:
         sure: this witness alone would act on its evidence.
         since: when this witness began to suspect the fault, seconds on its clock.
-        silence: the evidence is the silence of one node; a witness that hears it vetoes.
+        silence: the evidence is the silence of one node; a witness that receives its heartbeats
+            vetoes.
         silence_group: the same for a group of nodes.
         replaces: keys of earlier votes that this one replaces.
     """
@@ -205,7 +206,7 @@ class IncidentDetails(FaultDetails, kw_only=True, omit_defaults=True):
         crash_loop: the job that is not restarted again.
         approval: what an approval came to, where it did not release the actions.
         results: action -> outcome of the newest one.
-        acknowledged, false_alarm: who said so.
+        acknowledged, false_alarm: who marked it so.
         released: those of its nodes that were returned to service since it began.
         outage: the incident with which its job's outage began; that one has the alert.
         unconfirmed: why the last count of its votes did not confirm it.
@@ -341,7 +342,7 @@ class JobCondition(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
 
 
 class Standstill(msgspec.Struct, frozen=True, kw_only=True):
-    """A job that stands, as operators see it.
+    """A job that is down, as operators see it.
 
     Attributes:
         since: seconds; on the leader's clock in the council, since 1970 in records and answers.
@@ -374,7 +375,7 @@ def shifted(state: _Timed, seconds: float) -> _Timed:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class StandstillChange:
-    """What an incident says of a job has changed. `standstill` None: it stands no longer.
+    """A job's outage has changed in an incident. `standstill` None: the job is no longer down.
 
     `pages`: operators must learn of it, also if they were notified of the incident before.
     """
@@ -389,15 +390,16 @@ class StandstillChange:
 class WitnessView(msgspec.Struct, frozen=True, kw_only=True):
     """What one witness sees of all nodes and jobs, published once a second.
 
-    By it the council knows that a witness without a vote on a silent node is up and hears the node.
+    It shows the council that a witness without a vote on a silent node is up and receives the
+    node's heartbeats.
 
     Attributes:
         t: seconds on the witness's clock.
-        quiet: nodes not heard for half a time-out; at most 2,000 are named, `quiet_count` counts
-            all.
-        unheard: nodes of which the witness knows nothing, because it has just started, they have
+        quiet: nodes without a heartbeat for half a time-out; at most 2,000 are named, `quiet_count`
+            counts all.
+        unheard: nodes for which the witness has no data, because it has just started, they have
             never sent a heartbeat, or its fleet lacks them; the same holds for their number.
-        late_count: nodes not heard for a whole time-out.
+        late_count: nodes without a heartbeat for a whole time-out.
         known: nodes whose heartbeats are regular enough to be judged.
         abstains: the witness itself was stalled, so its view proves nothing.
         jobs: running job -> its attempt and newest step.
@@ -744,7 +746,7 @@ def short_hash(*parts: object) -> str:
 
 
 def spread(*parts: object) -> int:
-    """Return a number from 0 to 2**32 - 1 that orders equals fairly and everywhere alike."""
+    """Return a number from 0 to 2**32 - 1 that breaks ties fairly and deterministically."""
     return zlib.crc32("\x1f".join(map(str, parts)).encode())
 
 
@@ -785,7 +787,7 @@ def open_incident(vote: Vote, votes: dict[str, str], now: float) -> Incident:
 
 
 def taken_out(incident: Incident) -> list[str]:
-    """Return the machines that the incident's response takes out of service.
+    """Return the machines that the incident's response drains or quarantines.
 
     Of a lost rack or switch these are the nodes that the job lost with it needs.
     """
@@ -801,7 +803,7 @@ def not_released(incident: Incident, nodes: Iterable[str]) -> list[str]:
 
 
 def still_faulty(incident: Incident) -> list[str]:
-    """Return the machines that an incident takes out of service, and that were not released."""
+    """Return the machines that an incident drains or quarantines, unless they were released."""
     return not_released(incident, taken_out(incident))
 
 
@@ -819,7 +821,7 @@ class ProbeRequest:
 class CopyRequest:
     """Ask the ranks of `job` to copy their last finished state early; this needs no quorum.
 
-    `stalled`: the job stands, so its ranks have made their copies. Ask where they are instead.
+    `stalled`: the job is stalled, so its ranks have made their copies. Ask where they are instead.
     """
 
     decision_id: str
@@ -843,11 +845,11 @@ class OperatorEvent:
 
     Attributes:
         kind: `ack`: seen, being worked on. `approve`: carry out what waits for approval. `pause`,
-            `resume`: stop and start all actions. `release`: a node taken out of service may be used
-            again. `false_alarm`: close the incident and count it as wrong. `reset_brake`: release
-            the mass-failure brake. `maintenance_on`, `maintenance_off`: of a node or a job.
-            `restart`: snapshot and restart a job. `move`: the same, without `node`. `save`: take a
-            snapshot of a job.
+            `resume`: stop and start all actions. `release`: a drained or quarantined node may be
+            used again. `false_alarm`: close the incident and count it as wrong. `reset_brake`:
+            reset the mass-failure circuit breaker. `maintenance_on`, `maintenance_off`: of a node
+            or a job. `restart`: snapshot and restart a job. `move`: the same, without `node`.
+            `save`: take a snapshot of a job.
         target: an incident's id, a node or a job; empty for everything.
     """
 

@@ -9,7 +9,7 @@ fixed list.
 from dataclasses import dataclass
 from typing import Final, Literal, cast
 
-#: Name, type, labels and help text of a metric on the agent's page.
+#: Name, type, labels and help text of a metric that the agent exposes.
 Row = tuple[str, str, tuple[str, ...], str]
 _GPU: Final = ("node", "gpu", "uuid")
 _PORT: Final = ("node", "nic", "port")

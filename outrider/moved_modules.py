@@ -1,4 +1,4 @@
-"""Modules that a release had in another package can still be imported, and run, under that name."""
+"""Keep modules that have moved importable, and runnable, under their names in earlier releases."""
 
 import importlib
 import sys

@@ -120,7 +120,7 @@ def launch_of(environment: Mapping[str, str]) -> str:
     """Return the submission that the rank belongs to; empty: it is unknown.
 
     A job that is submitted again under its old name counts its attempts from 1 again, and only this
-    tells it from the job before. `OUTRIDER_LAUNCH` if it is set, else Slurm's job ID.
+    distinguishes it from the job before. `OUTRIDER_LAUNCH` if it is set, else Slurm's job ID.
     """
     return environment.get("OUTRIDER_LAUNCH") or environment.get("SLURM_JOB_ID", "")
 
@@ -128,7 +128,8 @@ def launch_of(environment: Mapping[str, str]) -> str:
 def is_earlier_launch(launch: str, than: str) -> bool:
     """Return whether a submission was certainly made before another one.
 
-    Only numbers say so; of other identifiers, the one that is heard of first is the earlier one.
+    Only numbers show the order; of other identifiers, the one that is seen first is the earlier
+    one.
     """
     if not (launch.isdecimal() and than.isdecimal()):
         return False
@@ -156,7 +157,7 @@ ATTEMPTS_IN_START = 1000
 def first_attempt_in(start: int) -> int:
     """Return the number of the first attempt that `outrider run` makes in a start of the job.
 
-    The scheduler counts starts, and does not know of the attempts within them.
+    The scheduler counts starts, and does not see the attempts within them.
     """
     return (start - 1) * ATTEMPTS_IN_START + 1
 

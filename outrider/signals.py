@@ -191,7 +191,7 @@ NUMBER: Final = (int, float)
 
 
 def as_figure(value: Any) -> float | None:
-    """Return a figure of training, which may be text ("NaN", "2.31"), as a number.
+    """Return a training metric, which may be text ("NaN", "2.31"), as a number.
 
     None if it is not a number.
     """
@@ -691,7 +691,7 @@ class GroupRecord(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True,
         return self.peers is not None or (self.enqueued or 0) > max(self.completed or 0, 0)
 
     def __or__(self, newer: "GroupRecord") -> "GroupRecord":
-        """Return what both say; `newer` counts where they differ."""
+        """Return the fields of both; `newer` counts where they differ."""
         fields = msgspec.structs.asdict(newer).items()
         return msgspec.structs.replace(self, **{k: v for k, v in fields if v is not None})
 
@@ -854,7 +854,7 @@ class SnapshotPayload(Payload):
 
 
 def is_writing(signal: Signal) -> bool:
-    """Return whether a signal only says that a snapshot is still being written."""
+    """Return whether a signal only reports that a snapshot is still being written."""
     return signal.kind == "snapshot" and signal.data.get("state") == "writing"
 
 
@@ -941,7 +941,7 @@ def validate(signal: Signal) -> tuple[Signal, Payload | None, int]:
 
     Returns:
         The signal without the parts that are malformed, its payload, and the number of parts left
-        out. The payload is None if the signal says nothing without them.
+        out. The payload is None if the signal is meaningless without them.
     """
     kind = signal.kind
     if signal.value is not None and kind in _NUMERIC and not _is_number(signal.value):

@@ -1,4 +1,4 @@
-"""The description of a job that is down: the same words in pages, terminal and console."""
+"""Describe a job's outage, in the same words for pages, the terminal and the console."""
 
 from datetime import UTC, datetime
 

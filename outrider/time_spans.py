@@ -1,4 +1,4 @@
-"""Times as operators type them after `--since` and `--until`: `7d`, `90m`, `2026-03-01T02:30`."""
+"""Parse the times given to `--since` and `--until`: `7d`, `90m`, `2026-03-01T02:30`."""
 
 import re
 from datetime import datetime

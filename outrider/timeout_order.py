@@ -50,7 +50,7 @@ class SiteTimeouts:
 
 
 def site_warnings(site: SiteTimeouts) -> Iterator[str]:
-    """Compare the agent's interval with the witnesses' patience."""
+    """Compare the agent's interval with the witnesses' time-out."""
     if site.suspect_seconds < 3 * site.heartbeat_seconds:
         yield (
             f"[detection] heartbeat_timeout ({site.suspect_seconds:g} s) fires too early: two lost "

@@ -78,7 +78,7 @@ class FaultClass:
         witnesses: kinds of signals that indicate the fault, and how strongly: `decisive` (alone
             sufficient), `strong` (with another layer), `weak` (supporting only).
         restart_helps: whether a job is restarted after a rank has ended with a message of this
-            class, whatever `response` says of the fault elsewhere. An entry may differ.
+            class, whatever `response` specifies for the fault elsewhere. An entry may differ.
         advice: what operators do.
         first_commands: commands to start with; NODE, GPU, PCI, NIC, MOUNT and JOB stand for names.
         false_alarms: causes that look similar but are not this fault.

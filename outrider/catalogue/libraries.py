@@ -1,4 +1,4 @@
-"""What is known of particular libraries besides their messages; the data is in `libraries.toml`."""
+"""Facts about particular libraries, other than their messages; read from `libraries.toml`."""
 
 import tomllib
 from functools import cache
@@ -24,7 +24,7 @@ class HandledTracebacks(msgspec.Struct, frozen=True, forbid_unknown_fields=True)
 
 
 class TrainingFeature(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """A pattern for a frame's `PATH:FUNCTION`, the words for that place, and what to do."""
+    """A pattern for a frame's `PATH:FUNCTION`, the words for that location, and what to do."""
 
     frame: str
     place: str

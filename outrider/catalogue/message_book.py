@@ -1,4 +1,4 @@
-"""Messages of logs and reports: what each means, and what to do about it.
+"""The catalogue of known log and report messages: what each means, and what to do about it.
 
 The entries are in `messages/*.toml`, one file for each family, and are read at the first use. The
 section `[catalogue.message]` of the configuration adds and changes entries.
@@ -41,7 +41,7 @@ _FILES: Final[dict[Log, tuple[str, ...]]] = {
     "report": ("reports",),
     "outcome": ("outcomes",),
 }
-#: Groups of a pattern, and places in advice, that name a part.
+#: Groups of a pattern, and placeholders in advice, that name a part.
 PART_NAMES: Final = ("node", "gpu", "pci", "nic")
 _PLACEHOLDER: Final = re.compile(r"\{(" + "|".join(PART_NAMES) + r")\}")
 _PREPOSITIONS: Final = (" on ", " of ", " to ", " from ", " for ", " at ")
@@ -160,7 +160,7 @@ class Message(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=T
 
     @property
     def vagueness(self) -> int:
-        """0: it names a cause; 1: it is a general message; 2: it only says that a rank ended."""
+        """0: it names a cause; 1: it is a general message; 2: it only reports that a rank ended."""
         return self.is_general * (2 if self.fault == "job.rank_exit" else 1)
 
     @property
@@ -231,7 +231,7 @@ def _match(message: Message, line: str) -> MessageMatch | None:
 
 
 def _specificity(message: Message, line: str) -> tuple[object, ...]:
-    """Return a key by which the entry that says most about a line is the highest."""
+    """Return a key by which the most specific entry for a line is the highest."""
     literal_chars = max((len(text) for text in message.literals if text in line), default=0)
     return (
         not message.file,
@@ -288,7 +288,7 @@ class MessageBook:
         return self._site.get(name) or _load("outcome")[name]
 
     def literals(self, *logs: Log) -> tuple[str, ...]:
-        """Return the texts without which a line has no entry, unless a parser knows its form."""
+        """Return the texts without which a line has no entry, unless a parser matches its form."""
         entries = (entry for log in logs for entry in self.of(log) if not entry.forms)
         return tuple(text for entry in entries for text in entry.literals)
 

@@ -1,4 +1,4 @@
-"""The node that gathers the others, hands out the steps of a check, and collects the answers."""
+"""The coordinator of a node check: it admits the nodes, assigns tests and collects results."""
 
 import asyncio
 import contextlib

@@ -1,4 +1,4 @@
-"""What keeps a check that the site has ordered away from GPUs that train."""
+"""Keep a node check that the site has ordered from running on GPUs that are in use."""
 
 import asyncio
 import select

@@ -1,4 +1,4 @@
-"""The lines between the coordinator of a check and its nodes. None grows with the cluster."""
+"""Messages between a check's coordinator and its nodes. None grows with the cluster's size."""
 
 from typing import Final
 

@@ -1,4 +1,4 @@
-"""A verdict as text, as JSON, and for launchers."""
+"""Format a node check's verdict as text, as JSON, and for launchers."""
 
 from collections import defaultdict
 from typing import Final

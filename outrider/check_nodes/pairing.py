@@ -1,4 +1,4 @@
-"""Which nodes test a rail together in the next round. No I/O."""
+"""Choose the pairs of nodes that test a network rail in the next round. No I/O."""
 
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence, Set

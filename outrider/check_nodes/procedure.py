@@ -1,4 +1,4 @@
-"""The course of a check: which node does what next, and the verdict. No I/O.
+"""Sequence the rounds of a node check, and compute its verdict. No I/O.
 
 A round tests GPUs, then the collective within each node, then pairs on all rails at once. The first
 round tests everything. Later ones pair the suspects, and repeat a test in which a node was slow on

@@ -1,4 +1,4 @@
-"""What the tests of pairs on one rail prove about nodes and switches. No I/O.
+"""Find bad nodes and switches from the results of pairwise tests on one network rail. No I/O.
 
 A test that passes clears both nodes. A node is bad if it never passed, failed at least twice, and
 at least once with a partner that is cleared. A failure that no culprit explains stays undecided,
@@ -164,7 +164,7 @@ class Rail:
         return {node for pair, outcome in trials if self._is_good(outcome) for node in pair}
 
     def _counts(self, outcome: Outcome, control: Outcome) -> bool:
-        """Return whether an outcome says something about its pair, given that of the control."""
+        """Return whether an outcome is evidence about its pair, given that of the control."""
         if self._is_good(outcome) or self._is_good(control):
             return True
         return not control.failure and outcome.speed < control.speed * self._speed_share_min

@@ -1,4 +1,4 @@
-"""What a node is asked to test, what it answers, and what is concluded from that."""
+"""Data types of a node check: test requests, their results, and findings."""
 
 from typing import Literal
 

@@ -1,4 +1,4 @@
-"""Which node coordinates a check, and which one does if that is absent or hangs."""
+"""Choose the node that coordinates a check, and its successor if it is absent or hangs."""
 
 import asyncio
 import contextlib

@@ -7,7 +7,7 @@ from outrider.check_nodes.procedure import Criteria
 
 @dataclass(frozen=True, kw_only=True)
 class CheckSettings:
-    """What the command line and the scheduler say.
+    """The settings from the command line and the scheduler.
 
     Attributes:
         node: this node's name.

@@ -1,4 +1,4 @@
-"""The tests themselves. Each runs in a process of its own, which ends after it."""
+"""The GPU and collective tests of a node check. Each runs in a short-lived process of its own."""
 
 import contextlib
 import os

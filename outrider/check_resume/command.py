@@ -121,7 +121,7 @@ class _Check:
         return start
 
     def kill(self, baseline: Baseline, kill: Kill) -> Outcome:
-        """Kill the job at one place, start it again, and compare."""
+        """Kill the job at one position, start it again, and compare."""
         if kill.after_step is None:
             return Outcome(kill, "not reached")
         title = f"kill {kill.place}"

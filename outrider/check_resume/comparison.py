@@ -58,7 +58,7 @@ class Start(NamedTuple):
 
 
 class Kill(NamedTuple):
-    """Where a job is killed. `after_step` is None if the run did not come to such a place."""
+    """Where a job is killed. `after_step` is None if the run did not reach such a position."""
 
     place: str
     moment: Moment
@@ -116,7 +116,7 @@ def measure_baseline(first: Start, second: Start) -> Baseline:
 
 
 def choose_kills(run: Start) -> list[Kill]:
-    """Return a kill for each kind of place, from the trace of an undisturbed run."""
+    """Return a kill for each kind of position, from the trace of an undisturbed run."""
     steps = run.steps()
     saved = [step for step in steps if steps[step].can_be_saved and step + 1 in steps]
     ends = [step for step in saved if steps[step + 1].begins_epoch]

@@ -1,4 +1,4 @@
-"""Numbers with their nouns, for messages."""
+"""Format a count with its noun in the singular or plural, for messages."""
 
 
 def counted(number: int | None, noun: str, plural: str = "") -> str:

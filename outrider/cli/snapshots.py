@@ -182,7 +182,7 @@ def rollback(root: Path, job: str, step: int) -> int:
 
 
 def _newest_valid(root: Path, job: str, is_wanted: Callable[[int], bool]) -> SnapshotSet | None:
-    """Return the newest sound snapshot of a wanted step, and name those that are skipped."""
+    """Return the newest valid snapshot of a wanted step, and name those that are skipped."""
     for snapshot in usable_sets(root, _jobs(root, job)[0]).sets:
         if is_wanted(snapshot.step):
             if (why := why_unsound(snapshot, values=_has_torch())) is None:

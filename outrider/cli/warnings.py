@@ -4,5 +4,5 @@ import click
 
 
 def warn(text: str) -> None:
-    """Print a warning as one line on standard error; the command goes on."""
+    """Print a warning as one line on standard error; the command continues."""
     click.echo(f"outrider: warning: {text}", err=True)

@@ -219,7 +219,7 @@ class PolicySection(DetectionSection, frozen=True, kw_only=True, forbid_unknown_
         ]
 
     def replays(self, job: str) -> bool:
-        """Return whether a job with a spoiled loss runs those steps again."""
+        """Return whether a job with a corrupted loss runs those steps again."""
         own = self.jobs[job].verdict_by_replay if job in self.jobs else None
         return self.verdict_by_replay if own is None else own
 
@@ -240,7 +240,7 @@ class PolicySection(DetectionSection, frozen=True, kw_only=True, forbid_unknown_
         return msgspec.structs.replace(self, mode=self.mode or site_mode, **changed)
 
     def with_limits(self, limits: ReadingLimits) -> "PolicySection":
-        """Return this policy with other limits for readings and figures, and the same time-outs."""
+        """Return this policy with other limits for readings and metrics, and the same time-outs."""
         changed = {name: getattr(limits, name) for name in ReadingLimits.__struct_fields__}
         return msgspec.structs.replace(self, **changed)
 

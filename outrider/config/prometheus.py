@@ -1,4 +1,4 @@
-"""Section `[prometheus]`: a store whose series stand in for agents."""
+"""Section `[prometheus]`: a metrics store whose series are used instead of agents."""
 
 import re
 from typing import Final

@@ -263,7 +263,7 @@ def entry_text(typed_dict: Explanation) -> list[str]:
 
 
 def runbook(entry: FaultClass, codes: CodeBook) -> str:
-    """Return the page `docs/runbooks/<fault>.md`."""
+    """Return the document `docs/runbooks/<fault>.md`."""
     if entry.proof:
         proof = entry.proof
     elif entry.decisive:

@@ -86,7 +86,7 @@ def configuration(folder: Path) -> int:
 
 
 def configuration_page() -> str:
-    """Return the reference page."""
+    """Return the reference document."""
     parts = [_INTRODUCTION]
     for name, struct in sorted(section_types().items()):
         for index, table in enumerate(tables(struct, name)):
@@ -263,7 +263,7 @@ def _write(folder: Path, documents: Mapping[str, str]) -> None:
 
 
 def reference_pages() -> dict[str, str]:
-    """Return the text of each generated page by its file name."""
+    """Return the text of each generated document by its file name."""
     return {
         "commands.md": _commands_document(),
         "metrics.md": _metrics_document(),
@@ -321,7 +321,7 @@ def _manual_name(command: CommandHelp) -> str:
 
 
 def _manual(command: CommandHelp, commands: list[CommandHelp]) -> str:
-    """Return a page in the format of man(7)."""
+    """Return a manual in the format of man(7)."""
     name = _manual_name(command)
     summary = command.text.partition("\n")[0]
     lines = [f'.TH {name.upper()} 1 "" "Outrider {__version__}"']

@@ -76,7 +76,7 @@ def attach(accelerator: Any, *, data: Any = None, steps_done: int = 0, **options
             + ", ".join(["the models", *(f"`{name}`" for name in of_hooks)])
             + ": they write files, and are not called for a snapshot"
         )
-    if hasattr(data, "base_dataloader"):  # which shows that the loop has gone on without a call
+    if hasattr(data, "base_dataloader"):  # which shows that the loop has continued without a call
         each_step = [*each_step, *(hook for hook in of_hooks.values() if hasattr(hook, "step"))]
     steps = LoopSteps(run, accelerator._models, each_step)
 

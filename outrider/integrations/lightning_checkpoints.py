@@ -33,7 +33,7 @@ from outrider.snapshots.shard import StateDict
 #: An owner's hooks may take this much processor time in a step, or this share of the step's time.
 _HOOK_SECONDS_MAX: Final = 0.005
 _HOOK_SHARE_MAX: Final = 0.02
-#: Stands for the checkpoint's own `state_dict` where a hook has put it under another key.
+#: Placeholder for the checkpoint's own `state_dict` where a hook has put it under another key.
 _LIVE_WEIGHTS: Final = "$state_dict"
 #: These replace the optimizer's parameter groups or its scheduler when they load their state.
 _CHANGE_OPTIMIZERS: Final = (BaseFinetuning, StochasticWeightAveraging)
@@ -85,7 +85,7 @@ class _Owner:
         self._least_seconds = min(self._least_seconds, time.thread_time() - began)
 
     def problem(self, allowed_seconds: float) -> str:
-        """Return why the captures since the last call should be the last ones; empty: go on."""
+        """Return why the captures since the last call should be the last ones; empty: continue."""
         seconds = self._least_seconds
         self._least_seconds = math.inf
         if not self._failure and seconds > allowed_seconds:
@@ -243,7 +243,7 @@ class CheckpointStates:
         for owner in self._owners.values():
             callback = owner.owner
             if isinstance(callback, ModelCheckpoint) and callback.monitor is None:
-                continue  # it knows only which file to remove next
+                continue  # it only tracks which file to remove next
             if owner.why_left_out:
                 yield f"{owner.title} starts over: {owner.why_left_out}", True
             elif not owner.captured.is_restored:

@@ -1,4 +1,4 @@
-"""Let the end of a resumed Lightning epoch see the batches from before the restart.
+"""Restore the metrics that Lightning accumulates over an epoch when resuming within one.
 
 Schedulers and callbacks monitor what `self.log` has collected over the epoch, which no checkpoint
 of Lightning has. If the saved batch was the epoch's last, they would find no value at all.
@@ -100,9 +100,9 @@ class EpochEnd:
 
     @contextlib.contextmanager
     def _allowing_no_batches(self) -> Iterator[None]:
-        """Go on if the script's hook needs what it had collected in the batches of this epoch.
+        """Continue if the script's hook needs what it had collected in the batches of this epoch.
 
-        Otherwise every start would restore the same step, and fail in the same place.
+        Otherwise every start would restore the same step, and fail at the same point.
         """
 
         def guarded(title: str, hook: Callable[..., None], *arguments: Any) -> None:

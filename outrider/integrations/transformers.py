@@ -153,7 +153,7 @@ def _owner(identity: RankIdentity) -> dict[str, object]:
 
 
 def _check_owner(checkpoint: str, identity: RankIdentity) -> None:
-    """Refuse another job's checkpoint, or say that it is continued.
+    """Refuse another job's checkpoint, or log that it is continued.
 
     A name that the scheduler gives changes with each submission, and so shows no new experiment.
     """
@@ -298,7 +298,7 @@ class _Callback(TrainerCallback):  # type: ignore[misc]
         control.should_log = False
 
     def _check_global_batch(self, state: Any) -> None:
-        """Refuse another global batch on the same ranks; with other ranks, say what it means."""
+        """Refuse another global batch on the same ranks; with other ranks, log what it means."""
         position = self._position
         if position.saved is None or position.saved["global_batch"] == position.global_batch:
             return
@@ -335,7 +335,7 @@ class _Callback(TrainerCallback):  # type: ignore[misc]
         self.undo_at_end.callback(delattr, trainer, "_run_epoch")
 
     def _report_unrestored_state(self, args: Any, evaluations: Any, *, is_stream: bool) -> None:
-        """Say what the Trainer's own checkpoint, or a snapshot of an earlier release, lacks."""
+        """Log what the Trainer's own checkpoint, or a snapshot of an earlier release, lacks."""
         if is_stream and not self._continues_pass:
             self._run.loop.doubt("the stream was still in its first pass")
         is_own = self.restores is None and args.restore_callback_states_from_checkpoint

@@ -1,4 +1,4 @@
-"""What a `transformers.Trainer` keeps beside model, optimizer and scheduler.
+"""Save the state of a `transformers.Trainer` other than model, optimizer and scheduler.
 
 These objects are attached as `extra`. They read the Trainer's live values, so what an evaluation
 between two steps changes is recorded too (`outrider.sdk.state.loop_state`).
@@ -119,7 +119,7 @@ class DataPlace:
         self.saved: Mapping[str, int] | None = None
 
     def state_dict(self) -> StateDict:
-        """Return the place."""
+        """Return the position."""
         names = ("ranks", "global_batch", "number", "first_step")
         return {name: getattr(self, name) for name in names}
 

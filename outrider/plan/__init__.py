@@ -1,1 +1,1 @@
-"""`outrider plan`: what a failure rate means for one job on a whole fleet."""
+"""`outrider plan`: estimate what a failure rate costs one job that runs on a whole fleet."""

@@ -1,4 +1,4 @@
-"""Compute the figures of `outrider plan` from the facts about a fleet."""
+"""Compute the estimates of `outrider plan` from the facts about a fleet."""
 
 import math
 from dataclasses import dataclass
@@ -74,7 +74,7 @@ def make_plan(section: PlanSection) -> FleetPlan:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class FleetFigures:
-    """The JSON output of `outrider plan`; a figure is None where an input is missing.
+    """The JSON output of `outrider plan`; a value is None where an input is missing.
 
     Times are seconds, shares lie between 0 and 1.
     """
@@ -111,7 +111,7 @@ class FleetFigures:
 
 
 def figures(plan: FleetPlan) -> FleetFigures:
-    """Return all figures of a plan."""
+    """Return all results of a plan."""
     section = plan.section
     mttf = plan.mttf
     save = plan.save

@@ -170,7 +170,7 @@ def _section(config: Path | None, options: dict[str, object]) -> PlanSection:
 
 
 def print_tables(plan: FleetPlan, result: FleetFigures) -> None:
-    """Print the figures and every warning."""
+    """Print the results and every warning."""
     console = Terminal()
     table = Table(title=_title(plan), show_header=False, title_justify="left", min_width=72)
     sections = (

@@ -1,4 +1,4 @@
-"""What copies after each step cost a job whose state is sharded evenly over all its GPUs."""
+"""Estimate the cost of per-step state copies for a job that is sharded evenly over its GPUs."""
 
 from dataclasses import dataclass
 from typing import Final
@@ -41,7 +41,7 @@ class CopyFigures:
 
 
 def copy_figures(section: PlanSection) -> CopyFigures | None:
-    """Return the figures with the agent's default settings; None: an input is missing."""
+    """Return the costs with the agent's default settings; None: an input is missing."""
     step_seconds = section.step_seconds
     if section.parameters is None or section.gpus is None or not step_seconds:
         return None
@@ -74,7 +74,7 @@ def copy_figures(section: PlanSection) -> CopyFigures | None:
 
 
 def copy_warnings(section: PlanSection) -> list[str]:
-    """Return why the figures of copies are missing, or cannot be reached."""
+    """Return why the costs of copies are missing, or cannot be reached."""
     if section.parameters is None:
         return []
     lines = []

@@ -1,4 +1,4 @@
-"""The copy area: a file in memory, owned by the agent, for two copies of one rank's state.
+"""The copy area: shared memory, owned by the agent, that holds two copies of a rank's state.
 
     0        header: magic, version, transfer time (below), capacity of one copy in bytes
     64, 320  one label for each half (below), 256 bytes, with its own CRC
@@ -133,7 +133,7 @@ def write_sent_step(descriptor: int, step: int) -> None:
 
 
 def read_send_every(descriptor: int) -> int | None:
-    """Return what `CopyArea.set_send_every` was given; None: the rank knows no such terms."""
+    """Return what `CopyArea.set_send_every` was given; None: the rank has set no such terms."""
     magic, steps = _TERMS.unpack(os.pread(descriptor, _TERMS.size, _TERMS_AT).ljust(_TERMS.size))
     return int(steps) if magic == _TERMS_MAGIC else None
 

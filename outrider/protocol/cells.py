@@ -1,7 +1,7 @@
 """Records and codes of the progress page's cells (`outrider.protocol.progress_page`).
 
-Times are CLOCK_MONOTONIC nanoseconds. A step that does not exist is -1. A figure that was not
-reported is None; NaN and infinity are reported figures.
+Times are CLOCK_MONOTONIC nanoseconds. A step that does not exist is -1. A metric that was not
+reported is None; NaN and infinity are reported values.
 """
 
 from dataclasses import dataclass
@@ -15,7 +15,7 @@ Situation = Literal["running", "stalled", "exception", "sigterm", "leaving"]
 #: Why the process ends. `told`: the agent ordered it; `fenced`: a newer attempt has replaced it.
 Farewell = Literal["none", "end", "exception", "sigterm", "told", "fenced"]
 
-#: The position is the code on the page: append only.
+#: The position is the code on the progress page: append only.
 PHASE_CODES: Final[tuple[Phase, ...]] = (
     "init",
     "compile",
@@ -44,7 +44,7 @@ FAREWELL_CODES: Final[tuple[Farewell, ...]] = (
     "fenced",
 )
 
-#: Names of the figures that a script reports for a step, in the order of the page.
+#: Names of the metrics that a script reports for a step, in the order of the progress page.
 FIGURES: Final = ("loss", "grad_norm", "lr", "tokens", "data_s", "compute_s", "wait_s")
 
 #: Names of what saving costs a rank, in its side cell and in `step` signals.

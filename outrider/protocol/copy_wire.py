@@ -50,7 +50,7 @@ def send_header_slowly(
     """Send a header of `size` bytes that takes long to make, with spaces that show progress.
 
     Args:
-        parts: empty while the work goes on; then the JSON.
+        parts: empty while the work continues; then the JSON.
     """
     connection.sendall(_LENGTH.pack(_SPACES + size))
     spaces = 0

@@ -1,4 +1,4 @@
-"""How far a rank's device has come, as a line that follows the rank's stack to the agent."""
+"""The last CUDA event that a rank's GPU has passed, encoded as a line after the rank's stack."""
 
 import re
 from collections.abc import Iterable
@@ -8,14 +8,15 @@ _LINE: Final = re.compile(r"Device: (\d{1,10}) (\d{1,10}) (\d{1,12}) (\d{1,10}) 
 
 
 class DevicePlace(NamedTuple):
-    """A place among the marks that the SDK puts into the training's stream.
+    """A device's position among the events that the SDK records in the training stream.
 
     Attributes:
-        stage, marks: the rank's work, and its marks in a step. Ranks that share both are equals.
-        step: counted from the first step with marks.
-        passed: marks of that step which the device has passed.
-        is_own_work: the last of them begins kernels that wait for no rank but an equal.
-        has_more: the host has queued a further mark, so the device does not wait for its host.
+        stage, marks: the rank's work, and the number of its events in a step. Ranks that share both
+            are peers in the same stage.
+        step: counted from the first step with events.
+        passed: events of that step which the device has passed.
+        is_own_work: the last of them begins kernels that wait for no rank but such a peer.
+        has_more: the host has queued a further event, so the device does not wait for its host.
     """
 
     stage: int
@@ -31,7 +32,7 @@ class DevicePlace(NamedTuple):
 
 
 def read_place(lines: Iterable[str]) -> DevicePlace | None:
-    """Return the place among the lines of a stack; None: the rank has sent none."""
+    """Return the position among the lines of a stack; None: the rank has sent none."""
     for line in lines:
         if match := _LINE.match(line):
             stage, event_count, step, passed, is_own_work, has_more = map(int, match.groups())

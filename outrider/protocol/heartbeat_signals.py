@@ -1,4 +1,4 @@
-"""A heartbeat as the signal that traces record."""
+"""Convert a heartbeat to the signal that traces record for it."""
 
 from outrider.protocol.wire import Heartbeat
 from outrider.signals import Signal

@@ -1,4 +1,4 @@
-"""What a rank and its launcher (`outrider run`) share: two files in memory for each rank.
+"""The two shared-memory files between a rank and its launcher (`outrider run`).
 
 The launcher creates both, empty, keeps them across attempts, and names them in the rank's
 environment. One is the copy area of a rank that has none from an agent; only the SDK reads and
@@ -42,12 +42,12 @@ def read_notes(descriptor: int) -> Notes:
 
 
 def note_resumes() -> None:
-    """Tell the launcher, if there is one, that a restart continues this script's training."""
+    """Notify the launcher, if there is one, that a restart continues this script's training."""
     _write(0, 1)
 
 
 def note_writing() -> None:
-    """Tell the launcher, if there is one, that a snapshot is making progress."""
+    """Notify the launcher, if there is one, that a snapshot is making progress."""
     _write(_NUMBER.size, time.monotonic_ns())
 
 

@@ -5,25 +5,26 @@ is being written):
 
 | offset | cell | writer | reader |
 | --- | --- | --- | --- |
-| 0 | header: magic, version, attempt, slot | agent, once, before it sends the page | all |
-| 64 | trainer: step, phase, times of the step, motion mark, loss .. | training thread | agent |
+| 0 | header: magic, version, attempt, slot | agent, once, before it sends the file | all |
+| 64 | trainer: step, phase, times of the step, `motion`, loss .. | training thread | agent |
 | 512 | side: beat, pid, labels of the copies, acknowledgement, farewell | side thread | agent |
 | 1024 | command: number, command, step, fence, deadline, incident, ranks | agent | side thread |
 
-Times are CLOCK_MONOTONIC nanoseconds. A step that does not exist is -1. A figure that was not
+Times are CLOCK_MONOTONIC nanoseconds. A step that does not exist is -1. A metric that was not
 reported is NaN; one that was reported as NaN has its bit set in the trainer's word `nans` (bit i:
-figure i). Older writers left that word 0, older readers skip it. The same holds for what the SDK
-observes itself, after the figures and after the side cell's text: there 0 is "not known", and a
+metric i). Older writers left that word 0, older readers skip it. The same holds for what the SDK
+observes itself, after the metrics and after the side cell's text: there 0 is "not known", and a
 count is stored plus one.
 
 The ranks of a command are a bitmap at 2048. If that is too short for them, their count is 0, and
-there stands the byte 2 (the format) with a longer bitmap that zlib has compressed. Older readers
-take a count of 0 for "every rank", and older writers left only zeros with it.
+that offset holds the byte 2 (the format) and a longer bitmap that zlib has compressed. Older
+readers take a count of 0 for "every rank", and older writers left only zeros with it.
 
-A page belongs to one attempt, and each attempt gets a new inode: a frozen process of an older
-attempt may still have the old one mapped, and may write. No reader or writer waits for another.
-Standard library only. Python cannot order memory accesses: on weakly ordered processors a reader
-may see a torn cell that looks complete, so the command cell carries a CRC as well.
+A progress page belongs to one attempt, and each attempt gets a new inode: a frozen process of an
+older attempt may still have the old one mapped, and may write. No reader or writer waits for
+another. Standard library only. Python cannot order memory accesses: on weakly ordered processors a
+reader may see a partially written cell that looks complete, so the command cell carries a CRC as
+well.
 """
 
 import functools
@@ -56,7 +57,7 @@ _COMPRESSED: Final = b"\x02"
 _HEADER = struct.Struct("<8sIIIi")
 _SEQ = struct.Struct("<Q")
 # open step, its begin, motion | finished step, begin, end, progress, phase began, phase, nans
-# | 7 figures | unchanged, stage, reference loss
+# | 7 metrics | unchanged, stage, reference loss
 _TRAINER = struct.Struct("<qqQ qqqQqII 7d IId")
 # After the text: overhead in units of `_OVERHEAD_UNITS`, and the two counts of steps at risk.
 _SIDE = struct.Struct("<qQ IIii qq Q IIIi q 128s QQQ")
@@ -71,7 +72,7 @@ _NUMBERS: Final = 1 << 64
 
 
 def new_page(*, attempt: int, slot: int) -> bytearray:
-    """Return the bytes of a page to which nothing was written yet."""
+    """Return the bytes of a progress page to which nothing was written yet."""
     body = bytearray(PAGE_BYTES)
     _HEADER.pack_into(body, 0, MAGIC, VERSION, PAGE_BYTES, attempt, slot)
     _pack_trainer(body, cells.TrainerCell())
@@ -81,12 +82,12 @@ def new_page(*, attempt: int, slot: int) -> bytearray:
 
 
 def create(path: Path | str, *, attempt: int, slot: int) -> None:
-    """Create a page as a plain file (mode 0600), in place of an existing one."""
+    """Create a progress page as a plain file (mode 0600), replacing an existing one."""
     replace_file(Path(path), bytes(new_page(attempt=attempt, slot=slot)), private=True)
 
 
 def open_page(file: SharedFile) -> mmap.mmap:
-    """Map an existing page for reading and writing.
+    """Map an existing progress page for reading and writing.
 
     Raises:
         OSError: it cannot be opened.
@@ -100,7 +101,7 @@ def open_page(file: SharedFile) -> mmap.mmap:
 
 
 def private_page() -> mmap.mmap:
-    """Create a page in this process's own memory, for a rank without an agent."""
+    """Create a progress page in this process's own memory, for a rank without an agent."""
     memory = mmap.mmap(-1, PAGE_BYTES)
     _HEADER.pack_into(memory, 0, MAGIC, VERSION, PAGE_BYTES, 0, 0)
     return memory
@@ -127,11 +128,11 @@ class Writer:
         self._observed: tuple[int, int, float] = _NOT_OBSERVED
 
     def observe(self, unchanged: int | None, stage: int, reference_loss: float) -> None:
-        """Set what the next write shows beside the figures; see `cells.TrainerCell`."""
+        """Set what the next write shows beside the metrics; see `cells.TrainerCell`."""
         self._observed = (0 if unchanged is None else unchanged + 1, stage, reference_loss)
 
     def move_to(self, memory: mmap.mmap) -> None:
-        """Continue on another page, which shows at once what the old one showed.
+        """Continue on another progress page, which shows at once what the old one showed.
 
         Safe from the side thread: a write that falls between the copy and the assignment appears
         with the next write.
@@ -159,7 +160,7 @@ class Writer:
             begin_ns: when it began.
             now_ns: when it ended.
             figures: in the order of `FIGURES`; NaN where none was reported.
-            nans: bits of the figures that were reported as NaN.
+            nans: bits of the metrics that were reported as NaN.
         """
         self.step = step
         self.begin_ns = begin_ns
@@ -251,7 +252,8 @@ class CommandWriter:
         """
         count, packed = _pack_ranks(tuple(ranks))
         bits = packed.ljust(PAGE_BYTES - RANKS_AT, b"\0")
-        # The rank's user can write anything to the page, so the number found there may be any.
+        # The rank's user can write anything to the progress page, so the number found there may be
+        # any.
         self.number = (self.number + 1) % _NUMBERS
         code = cells.COMMAND_CODES.index(command)
         text = incident.encode()[:128]
@@ -287,7 +289,7 @@ class Reader:
 
 
 def read_still_cells(page: bytes) -> tuple[cells.TrainerCell | None, cells.SideCell | None]:
-    """Return the rank's cells from a copy of its page, during which nothing was written."""
+    """Return the rank's cells from a copy of its progress page, made while nothing was written."""
     return (
         None if page[TRAINER_AT] & 1 else _trainer_cell(_TRAINER.unpack_from(page, TRAINER_AT + 8)),
         None if page[SIDE_AT] & 1 else _side_cell(_SIDE.unpack_from(page, SIDE_AT + 8)),
@@ -382,7 +384,7 @@ def can_name(ranks: tuple[int, ...]) -> bool:
     return not ranks or bool(_pack_ranks(ranks)[1])
 
 
-@functools.lru_cache(maxsize=1)  # an order is written to the page of each rank of the node
+@functools.lru_cache(maxsize=1)  # an order is written to the progress page of each rank of the node
 def _pack_ranks(ranks: tuple[int, ...]) -> tuple[int, bytes]:
     """Return the count and the bytes that name ranks in a command; no bytes: every rank."""
     if not ranks or min(ranks) < 0 or (last := max(ranks)) >= _COMPRESSED_RANKS_MAX:

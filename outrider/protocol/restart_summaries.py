@@ -1,8 +1,8 @@
-"""One signal for what all ranks of a node report alike: ordered ends, phases and snapshots.
+"""Batch the ordered exits, phases and snapshots of a node's ranks into one signal.
 
 A summary loses nothing: `expand` returns each rank's signal with its own time and values. Nothing
-that may be a fault is summarised, so a fault never waits for other ranks. Where all ranks say the
-same, a witness checks, decodes and records the summary once, as `NodeRanks`.
+that may be a fault is summarised, so a fault never waits for other ranks. Where all ranks report
+the same, a witness checks, decodes and records the summary once, as `NodeRanks`.
 """
 
 from collections.abc import Iterator, Sequence
@@ -15,7 +15,7 @@ from outrider.signals import Signal
 
 #: Kind of a summary; its `data` is a `_Columns`.
 RANKS: Final = "ranks"
-#: Keys of `data` in which ranks that say the same may differ. Rules read only the first.
+#: Keys of `data` in which ranks that report the same may differ. Rules read only the first.
 OF_A_RANK: Final = frozenset(
     {"observed_s", "slot", "pid", "age_s", "open_s", "seconds", "verify_s", "load_s"}
 )
@@ -51,7 +51,7 @@ class NodeRanks(msgspec.Struct, gc=False):
 
 
 def is_commit(signal: Signal) -> bool:
-    """Return whether a rank says that a snapshot was committed, as each of its job's ranks does."""
+    """Return whether a rank reports a committed snapshot, as each of its job's ranks does."""
     is_snapshot = signal.kind == "snapshot" and _is_plain(signal)
     return is_snapshot and signal.data.get("state") == "committed"
 
@@ -119,7 +119,7 @@ def check(summary: Signal) -> None:
 
 
 def on_other_clock(summary: Signal, t: float, observed: list[float]) -> Signal:
-    """Return a summary as it was received at `t`, without the columns that then say nothing.
+    """Return a summary as it was received at `t`, without the columns that then are redundant.
 
     Args:
         summary: it has passed `check`.
@@ -155,7 +155,7 @@ def _single(summary: Signal, index: int) -> Signal:
 
 
 def as_node_ranks(summary: Signal) -> NodeRanks | None:
-    """Return a received summary as one record; None if its ranks do not all say the same."""
+    """Return a received summary as one record; None if its ranks do not all report the same."""
     table = summary.data
     per_rank = table["each"]
     if not OF_A_RANK.issuperset(per_rank) or "observed_s" not in per_rank:

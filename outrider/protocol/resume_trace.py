@@ -1,4 +1,4 @@
-"""What `outrider check-resume` tells the ranks of one start, and what they record for it.
+"""The plan that `outrider check-resume` passes to the ranks, and the trace that they record.
 
 The command names a folder in `OUTRIDER_CHECK_RESUME`. It has the `Plan`, the job's snapshots, and
 a file of JSON lines for each rank. All of it is removed when the command ends.

@@ -1,4 +1,4 @@
-"""One signal for the steps that the ranks of a node finish together, and what counts as routine.
+"""Batch the steps of a node's ranks into one signal, and define which steps are routine.
 
 A summary loses nothing: `expand` returns each rank's `step` signal with all its values. Agents send
 summaries, and journals store them. Rules judge the single signals; a summary that gives them

@@ -115,7 +115,7 @@ class ReplayPlan(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
     Attributes:
         first, last: the steps that went wrong.
-        earliest: the job does not go back to an older snapshot than that of this step.
+        earliest: the job does not roll back to an older snapshot than that of this step.
         node: whose slots move to a spare; None: no node is suspected.
     """
 
@@ -130,7 +130,7 @@ class Order(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """A request from a witness to one node's agent.
 
     Attributes:
-        number: the witness's running number, which never goes back, not even over its restart. The
+        number: the witness's running number, which never decreases, not even over its restart. The
             agent asks for those after the last it saw.
         id: identity of the order, the same at every witness that sends it. The agent executes each
             once.
@@ -222,7 +222,7 @@ def unpack_heartbeat(
     body = datagram[:-TAG_BYTES]
     tag = datagram[-TAG_BYTES:]
     if node_keys is not None and body[0] == _WITH_GENERATION:
-        beat = _decode_heartbeat(body)  # says whose key it is
+        beat = _decode_heartbeat(body)  # identifies whose key it is
         _verify(body, tag, node_keys(beat.node, beat.generation))
         return beat
     _verify(body, tag, keys)

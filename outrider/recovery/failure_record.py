@@ -25,7 +25,7 @@ PROOF_SECONDS_MIN: Final = 60.0
 class NodeFailure(msgspec.Struct, frozen=True):
     """A node that was first to fail at the time `t`, after its attempt had run `ran_seconds`.
 
-    `symptom` tells kinds of failures apart, such as exit statuses.
+    `symptom` distinguishes kinds of failures, such as exit statuses.
     """
 
     node: str

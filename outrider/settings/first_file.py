@@ -314,7 +314,7 @@ def _with_gpus(fleet: Fleet, gpus: int | None) -> Fleet:
 
 
 def _with_addresses(fleet: Fleet) -> Fleet:
-    """Add the addresses that the resolver knows; say which nodes have none."""
+    """Add the addresses that the resolver returns; report which nodes have none."""
     nodes = []
     without: list[str] = []
     for node in fleet.nodes:

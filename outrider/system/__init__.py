@@ -1,1 +1,1 @@
-"""What Outrider needs of the machine: files, clocks, processes, TLS and a pod's API."""
+"""Operating system interfaces: files, clocks, processes, TLS and the Kubernetes API."""

@@ -1,4 +1,4 @@
-"""What kind of network address a setting names."""
+"""Classify the network address that a setting names."""
 
 import ipaddress
 

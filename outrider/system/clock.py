@@ -9,7 +9,7 @@ class Clock(Protocol):
     """Source of time. All decisions use `monotonic`; `wall` is for display only."""
 
     def monotonic(self) -> float:
-        """Return seconds on a clock that never goes back."""
+        """Return seconds on a clock that never runs backwards."""
         ...
 
     def wall(self) -> float:

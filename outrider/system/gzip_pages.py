@@ -1,4 +1,4 @@
-"""Compress a page for a client that asks for it (RFC 9110, section 12.5.3)."""
+"""Compress an HTTP response for a client that accepts gzip (RFC 9110, section 12.5.3)."""
 
 import re
 import zlib

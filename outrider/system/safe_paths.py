@@ -1,4 +1,4 @@
-"""Folders and files in places where other users may write, opened so that no link misleads root.
+"""Open paths in folders that other users can write to, safe from symlink attacks on root.
 
 A folder is accepted if only root and this process's user can make its path lead elsewhere. Each
 component has to belong to one of the two, and only they may write to it. One that others may write
@@ -95,7 +95,7 @@ def check_listener(connection: socket.socket) -> None:
     """Refuse an agent of another user.
 
     It would receive the training state, and its commands would be obeyed. The socket's folder may
-    be in a place where every user may write, so the path alone proves nothing.
+    be in a folder where every user may write, so the path alone proves nothing.
 
     Raises:
         OSError: the listener belongs neither to root nor to this process's user.

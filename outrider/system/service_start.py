@@ -1,4 +1,4 @@
-"""Whether a service can start here, and whether starting it again would help."""
+"""Check a service's folders and ports at start-up, and whether a restart could fix a failure."""
 
 import errno
 import os
