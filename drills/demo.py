@@ -56,7 +56,7 @@ NODES_A_RACK: Final = 8
 SPARES: Final = 8
 #: Job -> number of nodes and seconds of a step.
 JOBS: Final = {"llm-70b": (96, 4.2), "moe-8x22b": (48, 2.9), "vision": (24, 1.3), "eval": (8, 0.9)}
-#: Place of the slow node in each job.
+#: Index of the slow node in each job.
 SLOW_NODE: Final = 6
 #: Time between two readings of a node's GPUs, seconds.
 READ_SECONDS: Final = 10
@@ -164,7 +164,7 @@ class DemoFleet:
         return any(node in job.nodes and not job.stands for job in self.jobs.values())
 
     def _notify_agents(self, job: DemoJob, kind: str, value: int | str, **data: Any) -> None:
-        """Let the agents of a job's nodes hear the same of each of their ranks."""
+        """Send the same signal from each rank of a job to the agent of its node."""
         data["attempt"] = job.attempt
         signal = Signal(t=time.monotonic(), kind=kind, job=job.name, value=value, data=data)
         for rank in range(len(job.nodes) * GPUS):

@@ -1,7 +1,7 @@
 """The metrics of the demo's emulated agents, so that Prometheus and Grafana have data to show.
 
-Each node has a loopback address of its own, and a page with the metrics that the dashboards use.
-Job metrics come from the agent's own code; the hardware's values are invented here.
+Each node has a loopback address of its own, and an endpoint with the metrics that the dashboards
+use. Job metrics come from the agent's own code; the hardware's values are invented here.
 """
 
 import contextlib
@@ -56,7 +56,7 @@ _PORT_EVENTS: Final = {
 
 @dataclass
 class EmulatedAgent:
-    """What the page of one node shows.
+    """What the scrape of one node shows.
 
     Attributes:
         is_busy: returns whether a job computes on the node.
@@ -98,7 +98,7 @@ class EmulatedAgent:
         return gpu == 0 and "hot_gpu" in self.passing
 
     def page(self) -> bytes:
-        """Return the page as it is now."""
+        """Return the scrape as it is now."""
         lines = self._exporter_lines() if self.number < WITH_EXPORTERS else ()
         return self._metrics.render() + "".join(lines).encode()
 
@@ -239,7 +239,7 @@ def node_address(number: int) -> str:
 async def serving(
     agents: list[EmulatedAgent], port: int, is_silent: Callable[[str], bool]
 ) -> AsyncIterator[None]:
-    """Serve the page of each agent at its node's address. A silent node's scrape fails."""
+    """Serve the metrics of each agent at its node's address. A silent node's scrape fails."""
     by_address = {node_address(agent.number): agent for agent in agents}
 
     async def page(request: web.Request) -> web.Response:

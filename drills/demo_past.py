@@ -1,4 +1,4 @@
-"""Invent two weeks of past for the demo's site, so that its report has something to show."""
+"""Generate two weeks of history for the demo's site, so that its report has something to show."""
 
 import random
 import time
@@ -36,7 +36,7 @@ DAYS: Final = 14
 FAILURES_A_NODE_DAY: Final = 0.02
 REPAIR_SECONDS: Final = (2 * 3600.0, 40 * 3600.0)
 HOLDER: Final = "demo"
-#: Part of the demo's configuration, for the report's figures by team.
+#: Part of the demo's configuration, for the report's totals by team.
 TEAMS: Final = """[[security.teams]]
 name = "language"
 jobs = ["llm-*", "moe-*"]

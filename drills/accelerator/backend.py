@@ -40,7 +40,7 @@ def install() -> None:
     _replace_storage_calls()
     _replace_tensor_calls()
     process_group.register()
-    # autograd's own threads would know neither the caller's device nor its stream.
+    # autograd's own threads would have neither the caller's device nor its stream.
     torch.autograd.set_multithreading_enabled(False)
 
 

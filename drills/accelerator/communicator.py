@@ -2,7 +2,7 @@
 
 gloo carries the data, so the sums are those of a job on CPUs. Its errors never reach the script: a
 kernel whose peer is gone spins, and ends only when the communicator is aborted. It then returns as
-if it had succeeded, and the stream goes on. Sources: `waitPeer` in NCCL's
+if it had succeeded, and the stream continues. Sources: `waitPeer` in NCCL's
 `src/device/prims_simple.h` and `checkAbort` in `src/device/primitives.h`;
 `ProcessGroupNCCL::collective` in PyTorch.
 """

@@ -1,4 +1,4 @@
-"""What a test can do with the device and see of it, beyond what torch offers."""
+"""Test controls of the simulated device, and views of its state, beyond what torch offers."""
 
 import contextlib
 from collections import Counter
@@ -25,7 +25,7 @@ class Hold:
         RUNTIME.engine.submit(queue, Command("hold", until=lambda: self._is_released))
 
     def release(self) -> None:
-        """Let the stream go on. For any thread."""
+        """Let the stream continue. For any thread."""
         with RUNTIME.engine.changing():
             self._is_released = True
 

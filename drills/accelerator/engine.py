@@ -1,6 +1,6 @@
 """Queues of commands, and the thread that executes them behind the host.
 
-Each queue is executed in order; different queues are ordered only by marks. The engine either runs
+Each queue is executed in order; different queues are ordered only by events. The engine either runs
 whatever is ready, or, while it is paused, only what a waiting thread needs.
 """
 
@@ -67,12 +67,12 @@ class CommandQueue:
     pending: deque[Command] = field(default_factory=deque, repr=False)
 
     def end(self) -> Mark:
-        """Return the mark of all that was launched until now."""
+        """Return an event that follows all that was launched until now."""
         return Mark(self, self.launched)
 
 
 class _Request(NamedTuple):
-    """A sleeping thread. A patient one sleeps on while its marks cannot be reached."""
+    """A sleeping thread. A patient request keeps sleeping while its events cannot be reached."""
 
     marks: tuple[Mark, ...]
     is_patient: bool
@@ -106,7 +106,7 @@ class Engine:
             return self.queues[-1]
 
     def submit(self, queue: CommandQueue, command: Command) -> Mark:
-        """Append a command, and return the mark behind it."""
+        """Append a command, and return the event behind it."""
         with self._changed:
             queue.pending.append(command)
             queue.launched += 1
@@ -127,11 +127,11 @@ class Engine:
             self._is_paused = is_paused
 
     def wait(self, *marks: Mark) -> None:
-        """Sleep until the marks have passed or the device has failed."""
+        """Sleep until the events have passed or the device has failed."""
         self._request(marks, is_patient=True, is_bounded=False)
 
     def advance(self, *marks: Mark, is_bounded: bool = False) -> None:
-        """Run towards the marks, and return when they have passed or nothing more can be run."""
+        """Run towards the events, and return when they have passed or nothing more can be run."""
         self._request(marks, is_patient=False, is_bounded=is_bounded)
 
     def fail(self, code: ErrorCode, detail: str = "") -> None:

@@ -1,7 +1,7 @@
 """Random numbers of the device.
 
 Each device has a generator of its own, whose state is on the host and advances when a kernel is
-launched or a graph is replayed, not when the kernel runs. Source: "Note [CUDA Graph-safe RNG
+launched or a graph is launched, not when the kernel runs. Source: "Note [CUDA Graph-safe RNG
 states]" in PyTorch's `ATen/cuda/CUDAGeneratorImpl.h`. The algorithm is that of the CPU, so equal
 seeds give the numbers that the CPU gives.
 """

@@ -42,7 +42,7 @@ class Graph:
         RUNTIME.captures.append(self._capture)
 
     def capture_end(self) -> None:
-        """End the capture; raise if a forbidden call of any thread has spoiled it."""
+        """End the capture; raise if a forbidden call of any thread has invalidated it."""
         capture = self._capture
         if capture is None:
             raise RuntimeError("no capture has begun")

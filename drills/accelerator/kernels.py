@@ -1,4 +1,4 @@
-"""An operator of the CPU as a kernel of the device: it returns at once and computes later.
+"""Run a CPU operator as an asynchronous kernel of the simulated device.
 
 The host must know the layout of the results before they are computed. It finds it by a trial of the
 operator on placeholders, once for each layout of the arguments; a wrong shape or type therefore

@@ -47,7 +47,7 @@ class Capture:
     is_valid: bool = True
 
     def invalidate(self, code: ErrorCode) -> RuntimeError:
-        """Spoil the capture, and return the error of the call that did it."""
+        """Invalidate the capture, and return the error of the call that did it."""
         self.is_valid = False
         return device_error(code)
 
@@ -139,7 +139,7 @@ class Runtime:
         return event
 
     def order(self, queue: CommandQueue, after: Mark) -> None:
-        """Let a stream's later work wait for a mark; the host goes on (`cudaStreamWaitEvent`)."""
+        """Make a stream wait for an event, without blocking the host (`cudaStreamWaitEvent`)."""
         if (capture := self.capture_of(queue)) is not None:
             raise capture.invalidate(ErrorCode.STREAM_CAPTURE_ISOLATION)
         self.launch(queue, [Command("wait", after=after)])
@@ -152,13 +152,13 @@ class Runtime:
             self.order(queue, other.end())
 
     def synchronize(self, cause: str, *marks: Mark) -> None:
-        """Wait for marks."""
+        """Wait for events."""
         self._refuse_in_capture(marks)
         self.engine.check()
         self._wait(cause, *marks)
 
     def query(self, mark: Mark) -> bool:
-        """Return whether a mark has passed, without waiting (`cudaEventQuery`)."""
+        """Return whether an event has passed, without waiting (`cudaEventQuery`)."""
         self._refuse_in_capture([mark])
         if self.on_call is not None:
             self.on_call()

@@ -1,4 +1,4 @@
-"""The cluster of a chaos run: emulated agents, jobs and a scheduler, which know what is broken.
+"""The cluster of a chaos run: emulated agents, jobs and a scheduler, with the ground truth.
 
 The scheduler follows the rules for receivers of webhooks, and does nothing by itself.
 """
@@ -32,7 +32,7 @@ STEP_SECONDS: Final = 3.0
 
 @dataclass(slots=True)
 class ChaosJob:
-    """A job as its scheduler knows it. `nodes`: of each rank."""
+    """A job as its scheduler sees it. `nodes`: of each rank."""
 
     name: str
     nodes: list[str]
@@ -171,7 +171,7 @@ class ChaosCluster:
         return node
 
     def repair(self, node: str) -> None:
-        """Make a node sound again."""
+        """Make a node healthy again."""
         self.faulty.discard(node)
         self.quarantined.discard(node)
 

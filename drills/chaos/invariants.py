@@ -1,7 +1,7 @@
-"""What must hold after every chaos run.
+"""The invariants that must hold after every chaos run.
 
-The checks compare what the cluster knows to be true with what its scheduler received and with what
-the ledger shows. They use no rule of the detector.
+The checks compare the cluster's ground truth with what its scheduler received and with what the
+ledger shows. They use no rule of the detector.
 """
 
 from collections import Counter

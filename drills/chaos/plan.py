@@ -1,4 +1,4 @@
-"""What goes wrong in one chaos run, and when. Everything follows from the seed."""
+"""Generate the faults and service failures of one chaos run, and their times, from its seed."""
 
 import random
 from dataclasses import dataclass
@@ -18,7 +18,7 @@ FAULTS_SECONDS: Final = 8.0
 FAILURE_SECONDS: Final = (0.3, 1.0, 2.5, 4.0, 7.0, 13.0)
 #: Restarts of one job that the site allows: more than the faults of a run need.
 RESTARTS_MAX: Final = 8
-#: Share of the runs that end with a job that stands.
+#: Share of the runs that end with a job that is down.
 STANDSTILL_SHARE: Final = 0.4
 
 
@@ -27,7 +27,7 @@ class FaultKind(StrEnum):
 
     RANK_KILLED = "rank_killed"
     GPU_LOST = "gpu_lost"
-    #: The rank dies, and the Xid that says why arrives while the job is being restarted.
+    #: The rank dies, and the Xid that explains it arrives while the job is being restarted.
     LATE_XID = "late_xid"
     NODE_LOST = "node_lost"
     #: Heartbeats are lost while the job steps: nothing may be done.

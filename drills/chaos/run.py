@@ -12,7 +12,8 @@ from drills.chaos.plan import ChaosPlan, FailureKind, FaultKind, PlannedFailure,
 from drills.chaos.site import ChaosSite
 from drills.chaos.standstill import StandstillRun
 
-#: Until witnesses have heard every node often enough to judge it, and have stored that, seconds.
+#: Until witnesses have received enough heartbeats of every node to judge it, and have stored that,
+#: seconds.
 WARM_UP_SECONDS: Final = 5.5
 #: After the last failure everything must be well within this time, seconds.
 RECOVERY_SECONDS: Final = 120.0

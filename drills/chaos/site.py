@@ -57,7 +57,7 @@ def write_config(folder: Path, members: Sequence[Member], ledger: str = "", url:
     """Write the site's configuration and secrets.
 
     Leases, votes and heartbeats have their default times. The hard limit is shorter and polls are
-    rarer, so that runs are cheap. Only a planned standstill meets the limit on restarts, or a fault
+    rarer, so that runs are cheap. Only a planned outage meets the limit on restarts, or a fault
     that needs an approval.
 
     Args:

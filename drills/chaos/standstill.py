@@ -1,4 +1,4 @@
-"""The last part of a chaos run: a job is not restarted, and the incident of the cause is closed.
+"""The outage phase of a chaos run: a job stays down while the incident of its cause is closed.
 
 The job must have an open incident all the while, operators must be paged, and their own restart
 must bring it back.
@@ -42,7 +42,7 @@ LOOK_SECONDS: Final = 2.0
 
 
 class StandstillRun:
-    """Carries out a planned standstill. `fail`: causes a failure of Outrider."""
+    """Carries out a planned outage. `fail`: causes a failure of Outrider."""
 
     def __init__(
         self,
@@ -111,7 +111,7 @@ class StandstillRun:
             await asyncio.sleep(LOOK_SECONDS)
 
     async def _restarts(self) -> int:
-        """Return how many restarts of the job the ledger knows."""
+        """Return how many restarts of the job the ledger has recorded."""
         async with self._site.reading() as ledger:
             audit = await ledger.audit(ROWS_MAX)
         return sum(

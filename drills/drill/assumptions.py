@@ -1,4 +1,4 @@
-"""What the SDK assumes of a GPU and only hardware can decide: run the probes, read their findings.
+"""Run the probes of the SDK's assumptions about real GPUs, and read their findings.
 
 The probes themselves are in `drills.job.probes`, which needs torch.
 """
@@ -77,7 +77,7 @@ async def check_node(device: str) -> Finding:
 
 
 def ask_nvml(uuid: str, library: str = "") -> tuple[Finding, Finding]:
-    """Return whether NVML knows a GPU by this UUID, and whether its NVLink errors can be read."""
+    """Return whether NVML has a GPU with this UUID, and whether its NVLink errors can be read."""
     try:
         with contextlib.closing(NvmlReader(library)) as reader:
             uuids = [reader.identify(index).uuid for index in range(reader.count())]

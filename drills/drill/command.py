@@ -410,7 +410,7 @@ async def _run_drill(
         baseline, baseline_failures = await run_baseline(settings)
         results = await _run_faults(settings, chosen, repeat, baseline, as_json)
     except DrillError as error:
-        if checked:  # they may say why the job does not run
+        if checked:  # they may show why the job does not run
             report_path = write_report(folder, [], about | {"error": str(error)})
             raise OutriderError(f"{error}; the assumptions are in {report_path}") from None
         raise OutriderError(str(error)) from None
@@ -513,7 +513,7 @@ async def run_baseline(settings: DrillSettings) -> tuple[RunRecords, list[str]]:
 async def run_fault(
     settings: DrillSettings, name: str, repeat: int, baseline: RunRecords
 ) -> DrillResult:
-    """Run one fault once; a drill that cannot go on is a failed result with the reason."""
+    """Run one fault once; a drill that cannot continue is a failed result with the reason."""
     expected = expectation(name, settings.job.device)
     result = DrillResult(fault=name, description=expected.description)
     rng = random.Random(f"{settings.seed}/{name}/{repeat}")  # noqa: S311 - seeded so that a run can be repeated

@@ -1,6 +1,6 @@
-"""The result of one fault: its figures, whether they are as expected, and the drill's report.
+"""The result of one fault: its metrics, whether they are as expected, and the drill's report.
 
-The figures come from records, events and incidents. The report is `report.html` with timeline and
+The metrics come from records, events and incidents. The report is `report.html` with timeline and
 loss curves, `report.json`, and SVG files.
 """
 
@@ -147,7 +147,7 @@ class DrillResult:
         return shown | {"actions": [msgspec.to_builtins(action) for action in self.actions]}
 
     def cell(self, key: str) -> str:
-        """Return one figure as text."""
+        """Return one measurement as text."""
         match getattr(self, key):
             case None:
                 return "-"
@@ -208,7 +208,7 @@ def measure(
     observed: Observations,
     strict: bool,
 ) -> DrillResult:
-    """Fill in a result's figures and list everything that is not as expected."""
+    """Fill in a result's measurements and list everything that is not as expected."""
     _add_incident(result, expected, observed)
     _add_recovery(result, expected, run, observed)
     _add_comparison(result, run, baseline)
@@ -306,7 +306,7 @@ def _add_recovery(
 
 
 def _launcher_restarts(observed: Observations) -> list[DrillAction]:
-    """Return the restarts that launchers carried out; no scheduler hears of them."""
+    """Return the restarts that launchers carried out; no scheduler is notified of them."""
     found = []
     for incident in (stored.view() for stored in observed.incidents):
         lines = [line for line in incident.history if line.action == "restart"]
@@ -437,7 +437,7 @@ def _check_recovery(
 
 
 def write_report(folder: Path, results: list[DrillResult], about: dict[str, str | float]) -> Path:
-    """Write the report into `folder` and return the path of the HTML page.
+    """Write the report into `folder` and return the path of the HTML document.
 
     Beside `report.html` and `report.json` there is a `loss-NN-FAULT.svg` for each pair of curves.
     Each file is written under a temporary name and renamed.

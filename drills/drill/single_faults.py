@@ -195,7 +195,7 @@ def _manifest_fence(path: Path) -> int | None:
 
 
 def _order_to_publish(cluster: DrillCluster) -> int:
-    """Write the order to publish into the frozen ranks' pages, as an outdated agent would."""
+    """Write a publish order into the frozen ranks' progress pages, as an outdated agent would."""
     ordered = 0
     for path in cluster.frozen_pages:
         with contextlib.suppress(OSError, ValueError):

@@ -1,4 +1,4 @@
-"""Faults of the way of a node's heartbeats."""
+"""Faults of the network path of a node's heartbeats."""
 
 import asyncio
 import random

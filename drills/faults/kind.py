@@ -1,4 +1,4 @@
-"""A kind of fault: what is done and what must follow, and the steps that many kinds share."""
+"""`FaultKind`: how a fault is injected and what must follow, and steps that many kinds share."""
 
 import asyncio
 import random
@@ -33,7 +33,7 @@ class FaultKind:
         needs_links: each node must have a link of its own.
         needs_disk: the snapshots must be on a file system of their own.
         needs_early_loss: the script must report its loss before the optimizer's step.
-        needs_replays: the site's policy must allow a verdict by replay.
+        needs_replays: the site's policy must allow a verdict by rerun.
         needs_node_checks: the site must test its waiting spares.
         lost_steps_max: finished steps that may run again; None: all of a spike, however long it
             seemed to heal.

@@ -1,4 +1,4 @@
-"""What operators do in a site's ordinary week."""
+"""Routine operator actions, injected into a campaign like faults."""
 
 import asyncio
 import functools

@@ -1,4 +1,4 @@
-"""Faults that spoil one step of the job, and the check of the verdict that its replay gives."""
+"""Faults that corrupt one training step, and the check of the verdict that its rerun gives."""
 
 import contextlib
 import random
@@ -16,9 +16,9 @@ from drills.harness.training.records import StepRecord
 from drills.job.control import SpoiledStep, spoil
 from outrider.incidents import ReplayVerdict
 
-#: Steps until the spoiled one: a jump is known as one only against the steps before it.
+#: Steps until the corrupted one: a jump can only be detected against the steps before it.
 _STEPS_AHEAD: Final = 15
-#: Longest time from the spoiled step to the verdict, and from there to later steps, seconds.
+#: Longest time from the corrupted step to the verdict, and from there to later steps, seconds.
 _VERDICT_SECONDS: Final = 180.0
 #: Steps after a bad batch that may be skipped with it.
 _SKIPPED_AFTER: Final = 3
@@ -44,7 +44,7 @@ def skipped_steps(records: Path) -> list[int]:
 
 
 async def spoil_step(c: CampaignCluster, rank: int, factor: str, *, by_gpu: bool) -> float:
-    """Spoil a step, wait until the job is past it, and return when it was first run.
+    """Corrupt a step, wait until the job is past it, and return when it was first run.
 
     Raises:
         DrillError: the verdict or what followed it is not the right one.
@@ -113,7 +113,7 @@ def _newest_step(c: CampaignCluster, attempt: int) -> int:
 
 
 def _samples(c: CampaignCluster, attempt: int, corruption: SpoiledStep) -> str:
-    """Return the samples of the spoiled step, as the script itself has recorded them."""
+    """Return the samples of the corrupted step, as the script itself has recorded them."""
     path = c.site.records() / f"rank-{corruption.rank}.attempt-{attempt}.jsonl"
     for line in path.read_bytes().splitlines():
         with contextlib.suppress(msgspec.MsgspecError):

@@ -85,7 +85,7 @@ class Cluster:
             self._deliver(self.council.observe(signal, self.now))
 
     def start(self) -> dict[str, Any]:
-        """Return the data that says which start of the job a signal belongs to."""
+        """Return the data that identifies which start of the job a signal belongs to."""
         launch = {"launch": self.launch} if self.launch else {}
         return {"attempt": self.attempt} | launch
 

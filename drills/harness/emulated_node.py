@@ -265,7 +265,7 @@ HW_COUNTERS = (
 
 
 class KernelLog:
-    """A file in the form of /dev/kmsg. The numbers of its records go on if it exists."""
+    """A file in the form of /dev/kmsg. The numbers of its records continue if it exists."""
 
     def __init__(self, path: Path) -> None:
         path.touch()

@@ -1,6 +1,6 @@
-"""A fake dcgm-exporter that serves a page of GPUs and can misbehave.
+"""A fake dcgm-exporter that serves GPU metrics and can misbehave.
 
-The page has the format of dcgm-exporter's `/metrics`: the names of its counters file, and the
+A scrape has the format of dcgm-exporter's `/metrics`: the names of its counters file, and the
 labels gpu, UUID, pci_bus_id, device, Hostname.
 """
 
@@ -44,11 +44,11 @@ class FakeDcgmExporter:
 
     @property
     def url(self) -> str:
-        """Return the address of the page."""
+        """Return the address of the metrics endpoint."""
         return f"http://127.0.0.1:{self._server.server_address[1]}/metrics"
 
     def page(self) -> str:
-        """Return the current page."""
+        """Return the current scrape."""
         lines = []
         for (name, gpu), value in self.values.items():
             uuid = f"GPU-{self._node:08d}-0000-0000-0000-{gpu:012d}"

@@ -1,4 +1,4 @@
-"""Namespaces of networks and mounts, which Python 3.11 does not wrap."""
+"""Linux calls for network and mount namespaces, which Python 3.11 does not wrap."""
 
 import ctypes
 import os

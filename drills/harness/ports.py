@@ -1,4 +1,4 @@
-"""Ports for the servers of trials on one machine, which stay free until those have started.
+"""Reserve ports for test servers on one machine, so that they stay free until those start.
 
 A port that the kernel picks is open to the next socket as soon as its probe is closed. These lie
 below that range, each process draws on blocks of its own, and it gives no port twice.

@@ -26,7 +26,7 @@ OUTRIDER = (sys.executable, "-m", "outrider.cli.shell")
 
 
 class DrillError(Exception):
-    """The drill cannot go on; the message is one line."""
+    """The drill cannot continue; the message is one line."""
 
 
 @contextlib.contextmanager

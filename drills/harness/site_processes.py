@@ -67,7 +67,7 @@ class SiteProcesses(Processes):
         raise DrillError(f"{name} does not run")
 
     def wait_for_leader(self, seconds: float = 180.0) -> None:
-        """Wait until every witness answers and knows a leader."""
+        """Wait until every witness answers and has a leader."""
         members = self.config.get(WitnessSection).members
         self.until(
             lambda: all(

@@ -115,7 +115,7 @@ class ScriptControl:
         return fault
 
     def spoiled(self, step: int) -> SpoiledStep | None:
-        """Return the order to spoil this step, for whichever rank it is."""
+        """Return the order to corrupt this step, for whichever rank it is."""
         if self._spoiled_file is None or not self._spoiled_file.exists():
             return None
         corruption = msgspec.json.decode(self._spoiled_file.read_bytes(), type=SpoiledStep)
@@ -134,7 +134,7 @@ def order(folder: Path, rank: int, fault: ScriptFault) -> None:
 
 
 def spoil(folder: Path, spoiled: SpoiledStep) -> None:
-    """Spoil a step that no rank has reached yet, in place of the one before."""
+    """Corrupt a step that no rank has reached yet, replacing the previous order."""
     replace_file(folder / SPOILED_STEP, msgspec.json.encode(spoiled))
 
 

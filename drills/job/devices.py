@@ -50,7 +50,7 @@ def simulated_backend(make_transport: Callable[..., Any]) -> str:
 def on_device(job: ParallelModel, device: Any) -> ParallelModel:
     """Return a job that takes batches of the CPU, without waiting for the device.
 
-    The simulated device's generator goes on from the CPU's in each pass, and the CPU's from the
+    The simulated device's generator continues from the CPU's in each pass, and the CPU's from the
     device's afterwards. Losses then equal those of a run on the CPU.
     """
     if device.type == "cpu":

@@ -16,7 +16,7 @@ Environment: `RANK WORLD_SIZE MASTER_ADDR MASTER_PORT OUTRIDER_*` as usual, and
 | `DRILL_READ` | when loss and norm are read (`before`; see `drills.job.options`) |
 | `DRILL_SUBMISSION` | how often the job was submitted before; if set, each start is recorded |
 | `DRILL_CONTROL` | folder with orders of a campaign (`drills.job.control`; default: none) |
-| `DRILL_SKIP` | steps that are skipped, with commas, besides those that a replay found bad |
+| `DRILL_SKIP` | steps that are skipped, with commas, besides those that a rerun found bad |
 | `DRILL_PG_TIMEOUT` | time-out of collectives, seconds (120) |
 
 A resumed run repeats the losses exactly because the layout is fixed: one thread, the slot is the
@@ -79,8 +79,8 @@ BATCH: Final = 8
 LEARNING_RATE: Final = 3e-3
 WARM_UP_STEPS: Final = 20
 CLIP: Final = 1.0
-#: In a spoiled step, a gradient with a larger norm moves the weights by this distance: clipping and
-#: Adam would let the job recover at once, and a lasting spike needs damage.
+#: In a corrupted step, a gradient with a larger norm moves the weights by this distance: clipping
+#: and Adam would let the job recover at once, and a lasting spike needs damage.
 _EXPLODED_NORM: Final = 1000.0
 _DAMAGE: Final = 300.0
 
@@ -437,7 +437,7 @@ def _earlier_starts(env: Mapping[str, str]) -> int:
 
 
 def _record_start(env: Mapping[str, str]) -> None:
-    """Let the drill know where the launcher has started this rank."""
+    """Record for the drill where the launcher has started this rank."""
     started = StartedRank(
         attempt=_earlier_starts(env) + int(env["OUTRIDER_ATTEMPT"]),
         rank=int(env["RANK"]),
@@ -506,7 +506,7 @@ def _train(
 def _corrupt(fault: ScriptFault, module: torch.nn.Module) -> None:
     """Write NaN into a parameter, or raise an error.
 
-    The rank's loss and gradients are then spoiled in this step, and so are all ranks' parameters.
+    The rank's loss and gradients are then corrupted in this step, and so are all ranks' parameters.
     """
     if fault.kind == "error":
         raise RuntimeError("an error in the training script, ordered by the campaign")
@@ -517,7 +517,7 @@ def _corrupt(fault: ScriptFault, module: torch.nn.Module) -> None:
 def _wrong_scores(
     corruption: SpoiledStep | None, module: torch.nn.Module, env: Mapping[str, str]
 ) -> contextlib.AbstractContextManager[object]:
-    """Return a context in which this rank's scores are wrong, if the step is spoiled here."""
+    """Return a context in which this rank's scores are wrong, if the step is corrupted here."""
     if (
         corruption is None
         or corruption.rank != int(env["RANK"])

@@ -5,7 +5,7 @@ heartbeats. Between them nothing has a deadline, so time is skipped. Each episod
 `Engine` of every witness and the real `Council` over a cell of the fleet (the affected nodes and
 enough others), with a virtual network, clock and job.
 
-`mix` and `jitter` describe what happens, `runner` draws when and to which nodes, `faults` says what
-one fault does, `episode` plays it. `baselines` applies other detectors to the same heartbeats,
+`mix` and `jitter` describe what happens, `runner` draws when and to which nodes, `faults` defines
+what one fault does, `episode` plays it. `baselines` applies other detectors to the same heartbeats,
 `scoring` compares decisions with the injected faults, `report` adds up.
 """

@@ -222,7 +222,7 @@ def _check_chaos_options(chaos: bool) -> None:
 
 
 def figures(simulation: Simulation) -> dict[str, object]:
-    """Return the JSON output: figures of Outrider and of the baselines, and the assumptions."""
+    """Return the JSON output: metrics of Outrider and of the baselines, and the assumptions."""
     options = simulation.options
     timeline = simulation.timeline
     detectors = {name: totals.figures() for name, totals in simulation.totals.items()}
@@ -244,7 +244,7 @@ def figures(simulation: Simulation) -> dict[str, object]:
 
 
 def assumptions(simulation: Simulation) -> list[str]:
-    """Return what the figures assume, one sentence each."""
+    """Return what the metrics assume, one sentence each."""
     options = simulation.options
     jitter = simulation.jitter
     lemons = simulation.timeline.lemons

@@ -64,7 +64,7 @@ VOTE_SECONDS: Final = (0.005, 0.04 + LedgerSection().poll_seconds)
 ORDER_SECONDS: Final = (0.01, 0.08 + LedgerSection().poll_seconds)
 #: How long a prober waits where nothing answers.
 PROBE_SECONDS: Final = AgentSection().probe_seconds
-#: How long an episode goes on after a fault; scripts of slow faults extend it.
+#: How long an episode continues after a fault; scripts of slow faults extend it.
 AFTER_FAULT_SECONDS: Final = 90.0
 
 
@@ -138,7 +138,7 @@ class VirtualJob:
         self._deliver = deliver
         self._step = 0
         self._next_step = start + float(rng.random()) * options.step
-        #: Seconds of the current step that are left when the job goes on.
+        #: Seconds of the current step that are left when the job continues.
         self._remaining = 0.0
         #: Grows whenever the time of the next step changes; a step planned under an old number is
         #: void.
@@ -213,7 +213,7 @@ class VirtualJob:
         self._stop_clock(reason)
 
     def release(self, reasons: Iterable[Reason]) -> None:
-        """Remove reasons; the job goes on when none is left."""
+        """Remove reasons; the job continues when none is left."""
         held = bool(self.holds)
         self.holds.difference_update(reasons)
         if held and not self.holds:
@@ -301,7 +301,7 @@ class Episode:
         self.job = VirtualJob(
             cell, options, self._queue, self.outages, self.record, rng, T0, self.deliver
         )
-        #: Times at which injected faults may take nodes out.
+        #: Times at which injected faults may bring nodes down.
         self._injections: list[float] = []
         #: (witness, start, end, votes too): witnesses that are cut off from the network.
         self._cuts: list[tuple[int, float, float, bool]] = []
@@ -323,7 +323,7 @@ class Episode:
         self._queue.at(t, call, *arguments)
 
     def inject(self, t: float, script: Callable[..., None], *arguments: Any) -> None:
-        """Run a script at `t` that may take nodes out from then on."""
+        """Run a script at `t` that may bring nodes down from then on."""
         self._injections.append(t)
         self.extend(t + 1.0)
         self.at(t, script, *arguments)
@@ -336,7 +336,7 @@ class Episode:
         seconds: float = inf,
         witnesses: frozenset[int] | None = None,
     ) -> None:
-        """Take a node out; if that stops its ranks the job is held."""
+        """Bring a node down; if that stops its ranks the job is held."""
         end = start + seconds
         self.outages.add(NodeOutage(node, kind, start, end, witnesses))
         if kind in STOPS_RANKS and node in self.cell.members:
@@ -383,7 +383,7 @@ class Episode:
         self.at(t, self.job.hold, ("app", ""))
 
     def add_fault(self, fault: InjectedFault) -> None:
-        """Record what was injected, and go on until a decision can be expected."""
+        """Record what was injected, and continue until a decision can be expected."""
         self.record.faults.append(fault)
         self.extend(fault.t + AFTER_FAULT_SECONDS)
 

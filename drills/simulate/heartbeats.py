@@ -1,7 +1,7 @@
 """Heartbeats of all nodes of a cell, and the outages that stop or delay them.
 
-Heartbeats are generated in blocks of time and sorted by arrival. An outage says which hosts, agents
-or network paths are down when.
+Heartbeats are generated in blocks of time and sorted by arrival. An outage specifies which hosts,
+agents or network paths are down when.
 """
 
 from dataclasses import dataclass

@@ -13,7 +13,7 @@ class InjectedFault:
         t: when it happened, in the episode's time.
         accept: fault classes that are right for it.
         place: subject keys of which an incident must name at least one rightly.
-        stops: the job cannot go on.
+        stops: the job cannot continue.
         shard_lost: the state of a node or GPU is lost with it.
         poisoned: the newest state is not worth saving.
         nodes: the affected nodes.

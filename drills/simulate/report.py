@@ -4,7 +4,7 @@ ETTR is computed for one job on all nodes that goes through everything that happ
 printed with the result: spares suffice; each periodic snapshot costs `save` seconds; a failure
 costs its detection, the restart, and the work since the last state that can be loaded. With
 emergency snapshots that is the last finished step, if every shard still exists (replicated, or not
-lost with the fault) and is sound.
+lost with the fault) and is valid.
 """
 
 import math
@@ -40,7 +40,7 @@ class JobTime:
 
     Attributes:
         young: Young's interval for all failures, seconds.
-        stalled: seconds for which the job was held up and then went on by itself.
+        stalled: seconds for which the job was held up and then continued by itself.
     """
 
     options: Options
@@ -92,7 +92,7 @@ class ClassFigures(msgspec.Struct, frozen=True, kw_only=True):
 
     Attributes:
         n: number of faults.
-        local_precision, local_recall: the same where the place must be right as well.
+        local_precision, local_recall: the same where the location must be right as well.
     """
 
     n: int
@@ -107,7 +107,7 @@ class ClassFigures(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class DetectorFigures(msgspec.Struct, frozen=True, kw_only=True):
-    """All figures of one detector. `upper_95`: upper end of the 95 % confidence interval."""
+    """All metrics of one detector. `upper_95`: upper end of the 95 % confidence interval."""
 
     classes: dict[str, ClassFigures]
     false_restarts: int
@@ -135,8 +135,10 @@ class ClassTotals:
     """Counts of one fault class.
 
     Attributes:
-        n: injected faults; `seconds` to detect those that were found, `located` with right place.
-        named: incidents that count for this class; `right` in class, `right_located` also in place.
+        n: injected faults; `seconds` to detect those that were found, `located` with the right
+            location.
+        named: incidents that count for this class; `right` in class, `right_located` also in
+            location.
     """
 
     n: int = 0
@@ -147,7 +149,7 @@ class ClassTotals:
     right_located: int = 0
 
     def figures(self) -> ClassFigures:
-        """Return the figures of the class."""
+        """Return the metrics of the class."""
         ordered = sorted(self.seconds)
         return ClassFigures(
             n=self.n,
@@ -238,7 +240,7 @@ class DetectorTotals:
             self.failures.append(ListedFailure(episode=number, what=what, text=text))
 
     def figures(self) -> DetectorFigures:
-        """Return the figures of the detector."""
+        """Return the metrics of the detector."""
         days = self.options.node_days / 1_000
         ettr, lost_steps, interval = self.job_time.total()
         return DetectorFigures(

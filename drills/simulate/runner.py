@@ -34,7 +34,7 @@ TOGETHER_SECONDS: Final = 120.0
 FREEZE_MARGIN_SECONDS: Final = 1.0 + 0.5
 #: Most events of one run: a bound on memory and time.
 EVENTS_MAX: Final = 5_000_000
-#: How long an episode goes on after a disturbance: a late incident or its end would come by then.
+#: How long an episode continues after a disturbance: a late incident or its end would come by then.
 SETTLE_SECONDS = 8.0
 #: What `--pause` stops -> the kind of outage.
 PAUSE_KINDS: dict[str, OutageKind] = {

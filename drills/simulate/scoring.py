@@ -1,6 +1,6 @@
 """Compare the decisions of an episode with the faults that were injected.
 
-Knows nothing of how faults are played.
+It does not depend on how faults are played.
 """
 
 from dataclasses import dataclass, field
@@ -24,7 +24,7 @@ class FaultScore:
 
     Attributes:
         seconds: until an incident of the right class was confirmed.
-        located: one of these incidents names the right place.
+        located: one of these incidents names the right location.
         detected: until any incident was confirmed for it.
         acted: until a restart was ordered.
     """
@@ -41,8 +41,8 @@ class EpisodeScore:
     """An episode's score for one detector.
 
     Attributes:
-        verdicts: (class, class right, place right) of each confirmed incident. A right one counts
-            for the fault that it found, a wrong one for the class that it named.
+        verdicts: (class, class right, location right) of each confirmed incident. A right one
+            counts for the fault that it found, a wrong one for the class that it named.
     """
 
     faults: list[FaultScore] = field(default_factory=list)
@@ -121,7 +121,7 @@ def score_baseline(
 def confirmed_incidents(record: EpisodeRecord, mild: set[str]) -> list[IncidentChange]:
     """Return each confirmed incident that was not merged into another, in its last version.
 
-    The time is that of its first confirmation; later evidence may refine fault and place.
+    The time is that of its first confirmation; later evidence may refine fault and location.
 
     Args:
         mild: fault classes that stop no job; they count at `watch` too, the others from `page` up.
@@ -137,7 +137,7 @@ def confirmed_incidents(record: EpisodeRecord, mild: set[str]) -> list[IncidentC
 
 
 def _matching_fault(change: IncidentChange, faults: list[InjectedFault]) -> int | None:
-    """Return the index of the fault that the incident names, by place if several match."""
+    """Return the index of the fault that the incident names, by location if several match."""
     matching = [i for i, fault in enumerate(faults) if change.fault in fault.accept]
     node = change.subject.node
     near = (i for i in matching if _names_location(change, faults[i]) or node in faults[i].nodes)
@@ -191,7 +191,7 @@ def _score_actions(record: EpisodeRecord, score: EpisodeScore) -> None:
 
 
 def _names_location(change: IncidentChange, fault: InjectedFault) -> bool:
-    """Return whether the incident names the fault's place.
+    """Return whether the incident names the fault's location.
 
     One right key is enough, unless the incident also names a node that is not affected.
     """

@@ -1,4 +1,4 @@
-"""What the ranks of a stalled NCCL job give when asked: flight recorder dumps and Python stacks.
+"""Simulate the flight recorder dumps and Python stacks of the ranks of a stalled NCCL job.
 
 Each rank runs a program of a few steps. Its host queues operations ahead of the device until the
 queue is full or it reads a value. Its device has one stream for kernels and one for each process
@@ -7,8 +7,8 @@ After one rank is stopped, everything else runs until nothing moves.
 
 Sources: ProcessGroupNCCL.cpp (`collective`, `pointToPoint`, `endCoalescing`, `workEnqueue`) and
 FlightRecorderDetail.hpp of PyTorch 2.13, and dumps of 2.14, for the dumps; `Schedule1F1B` and
-`_batch_p2p` for pipelines; `FSDPParamGroup` for the order of gathers and reductions. The marks are
-where `outrider.sdk.watch.own_work` puts them. No rule is consulted.
+`_batch_p2p` for pipelines; `FSDPParamGroup` for the order of gathers and reductions. The CUDA
+events are where `outrider.sdk.watch.own_work` puts them. No rule is consulted.
 """
 
 import contextlib
@@ -23,14 +23,14 @@ from outrider.protocol.device_place import DevicePlace
 Style = Literal["ddp", "fsdp2", "pipeline"]
 #: How a device stops in an operation: `finished` if the other members still complete it.
 DeviceStop = Literal["stuck", "finished"]
-#: A mark of the SDK lies before an operation's wait, after it, or after the operation.
+#: A CUDA event of the SDK lies before an operation's wait, after it, or after the operation.
 _Moment = Literal["reached", "started", "completed"]
 STEPS: Final = 4
 _TORCH: Final = "/venv/lib/python3.11/site-packages/torch"
 _MAIN: Final = ("/job/train.py", "main")
 _FORWARD: Final = (("/job/model.py", "forward"), (f"{_TORCH}/nn/modules/module.py", "_call_impl"))
 _SCHEDULE: Final = ((f"{_TORCH}/distributed/pipelining/schedules.py", "_step_microbatches"),)
-#: Place -> file and function of its frames, the innermost first.
+#: Location -> file and function of its frames, the innermost first.
 STACKS: Final[dict[str, tuple[tuple[str, str], ...]]] = {
     "load": (
         ("/usr/lib/python3.11/selectors.py", "select"),
@@ -64,7 +64,7 @@ class Operation:
         transfers: `send` or `recv`, each with the other rank.
         awaits: index of an operation for whose end the kernels' stream waits here.
         keys: shared with the operations of other ranks that must start before this one ends.
-        marks: of the SDK, each with whether own work follows it.
+        marks: of the SDK, each with whether the rank's compute follows it.
     """
 
     step: int
@@ -196,7 +196,7 @@ class StalledJob:
         queue: operations that a host may be ahead of its device.
 
     Attributes:
-        is_marked: the SDK knows the job's framework, and so marks its work.
+        is_marked: the SDK supports the job's framework, and so records events around its compute.
     """
 
     def __init__(self, style: Style, layout: Layout, readers: range, queue: int) -> None:
@@ -283,7 +283,7 @@ class StalledJob:
         return len(self._completed[rank]) == self.host[rank]
 
     def place(self, rank: int) -> Operation:
-        """Return the operation at which a rank's host stands."""
+        """Return the operation at which a rank's host is blocked."""
         return self.programs[rank][min(self.host[rank], len(self.programs[rank]) - 1)]
 
     def stack(self, rank: int, place: str = "") -> list[str]:
@@ -295,7 +295,7 @@ class StalledJob:
         return [f'  File "{file}", line {10 + len(name)} in {name}' for file, name in frames]
 
     def device_place(self, rank: int) -> DevicePlace | None:
-        """Return the last of the SDK's marks that a rank's device has passed."""
+        """Return the last of the SDK's events that a rank's device has passed."""
         marks = []
         is_reached = True
         for at, operation in enumerate(self.programs[rank]):

@@ -1,4 +1,4 @@
-"""What must hold in every week. The checks use the truth of the models, and no rule of Outrider."""
+"""The invariants of a generated week. They use the models' ground truth, no rule of Outrider."""
 
 import time
 from collections import Counter
@@ -141,7 +141,7 @@ class WeekJudge:
                 self._add(PAGES_ARE_TRUE, f"{job} was cancelled, and a page asks to bring it back")
         machine = self._machines.get(page.subject.node or "")
         if machine is not None and page.culprit in ("gpu", "node"):
-            # That class only says that ranks have failed there more than once.
+            # That class only means that ranks have failed there more than once.
             has_repeats = page.fault == "node.repeated_failures" and machine.rank_failures > 1
             if not (machine.was_flawed or has_repeats):
                 self._add(PAGES_ARE_TRUE, f"{page.fault} blames {machine.name}, which is healthy")

@@ -22,11 +22,11 @@ class Flaw(Enum):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class TaskEnvironment:
-    """What a scheduler tells the process that it starts.
+    """What a scheduler passes to the process that it starts.
 
     Attributes:
         start: the scheduler's count of the job's starts, from 1.
-        index: its rank, or its launcher's place among the nodes.
+        index: its rank, or its launcher's index among the nodes.
         allocation: names the processes that can find each other.
     """
 

@@ -1,4 +1,4 @@
-"""What a week needs of a scheduler's model."""
+"""The interface of the scheduler models (Slurm, Kubernetes) in a generated week."""
 
 from collections.abc import Callable
 from dataclasses import dataclass

@@ -1,4 +1,4 @@
-"""What happens in one week, and when. Everything follows from the seed."""
+"""Generate the events of one simulated week, and their times, from its seed."""
 
 import random
 from collections.abc import Callable

@@ -23,7 +23,7 @@ CRASH_SECONDS: Final = 15.0
 ORDER_SECONDS: Final = 600.0
 #: Steps between two periodic snapshots.
 SNAPSHOT_STEPS: Final = 20
-#: Exit status of a rank whose node is taken out, and of one that has saved after SIGTERM.
+#: Exit status of a rank whose node is drained, and of one that has saved after SIGTERM.
 STOPPED: Final = 75
 TERMINATED: Final = -15
 

@@ -171,7 +171,7 @@ class _Week:
         self.timeline.append(f"{time.monotonic() - self._began:7.1f}  {text}")
 
     async def run(self) -> None:
-        """Play the story, and go on until all is well or an invariant is violated."""
+        """Play the story, and continue until all is well or an invariant is violated."""
         self._tasks.create_task(self._agents.send_heartbeats())
         for witness, node in itertools.product(WITNESSES, NODES):
             self._tasks.create_task(self._fetch_orders(witness, self._machines[node]))

@@ -1,6 +1,6 @@
-"""`outrider drill --campaign N`: start the site, play the faults, compare, draw.
+"""`outrider drill --campaign N`: start the site, inject the faults, compare and plot.
 
-Runs a campaign: one fault after another, and what must follow each.
+Faults are injected one after another, and the response to each is checked.
 """
 
 import asyncio
@@ -56,7 +56,7 @@ STEP_SECONDS_MAX: Final = 5.0
 
 #: Time between the end of one fault and the next, seconds.
 GAP_SECONDS: Final = (0.5, 2.0)
-#: How long the job must go on after a fault before the next one, seconds.
+#: How long the job must keep training after a fault before the next one, seconds.
 CALM_SECONDS: Final = 1.5
 #: A busy machine may take this many times as long as a kind's limit.
 LENIENCY: Final = 3.0
@@ -369,11 +369,11 @@ async def run_campaign(
     network: Namespaces | Loopback,
     log: Callable[[str], None],
 ) -> CampaignReport:
-    """Run a campaign, or go on with an interrupted one.
+    """Run a campaign, or continue an interrupted one.
 
     Raises:
         DrillError: a component does not start, or the job does not run.
-        InputError: there is no such campaign to go on with.
+        InputError: there is no such campaign to continue.
     """
     folder = settings.folder
     slurm = settings.scheduler == "slurm"

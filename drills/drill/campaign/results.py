@@ -1,4 +1,4 @@
-"""The outcome of each fault of a campaign: summary, picture, and comparison with a calm run."""
+"""The outcome of each fault of a campaign: summary, plot, and comparison with a fault-free run."""
 
 import contextlib
 import io

@@ -1,4 +1,4 @@
-"""The processes of a campaign: the drill's, and what a site has besides to repair itself."""
+"""The processes of a campaign: those of a drill, and the services for automatic repair."""
 
 import asyncio
 import contextlib
@@ -29,7 +29,7 @@ from drills.job.options import JobOptions
 
 #: Steps between two periodic snapshots, from which the job resumes where the newest state is bad.
 SAVE_EVERY_STEPS: Final = 20
-#: More steps than a campaign has: the campaign says when the job ends.
+#: More steps than a campaign has: the campaign decides when the job ends.
 STEPS_MAX: Final = 10_000_000
 #: Shortest time of a step, seconds: it leaves two cores time for six nodes and three witnesses.
 PACE_SECONDS: Final = 0.3
@@ -195,7 +195,7 @@ class CampaignCluster(DrillCluster):
         await self.client.operate(command, **{"who": "campaign", **body})
 
     def later(self, work: Coroutine[Any, Any, None]) -> None:
-        """Do something while the campaign goes on."""
+        """Do something while the campaign continues."""
         task = asyncio.create_task(work)
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)

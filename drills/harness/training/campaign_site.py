@@ -29,7 +29,7 @@ class CampaignSite(Site):
     nodes: tuple[str, ...] = NODES
     hung_after_seconds: float = HANG_SECONDS
     slurm: bool = False
-    #: Whether a spoiled loss gets a verdict by replay.
+    #: Whether a corrupted loss gets a verdict by rerun.
     replays: bool = False
     #: Whether waiting spares are tested.
     checks_nodes: bool = False
@@ -141,7 +141,7 @@ root = "{self.snapshots()}"
         return f"[alerts.spare_check]\ncommand = {json.dumps(command)}\ntimeout_seconds = 120.0\n"
 
     def rules(self, *, power: str, secret: str, restarts: bool) -> str:
-        """Return the tables that say what the site does after a fault, wherever it runs.
+        """Return the tables that configure what the site does after a fault, wherever it runs.
 
         Args:
             power: `power_folder`, as the witnesses see it.

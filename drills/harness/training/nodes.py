@@ -97,7 +97,7 @@ class DrillNode:
         return [pid for pid in self._all_pids() if not word or word in command_line(pid)]
 
     def find_rank(self, pid: int) -> int | None:
-        """Return the pid of the rank that knows itself as `pid`; None: it does not run."""
+        """Return the pid of the rank that is `pid` in its own namespace; None: it does not run."""
         return pid if pid in self.pids() else None
 
     def _all_pids(self) -> list[int]:

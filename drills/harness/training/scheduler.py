@@ -56,7 +56,7 @@ class DrillScheduler(abc.ABC):
 
     Attributes:
         events: a log for the report.
-        quarantined: nodes that Outrider took out of service.
+        quarantined: nodes that Outrider quarantined.
         submissions: how often the job was submitted, also by an interrupted campaign.
         environment: what the deliverer needs to reach this scheduler.
         requeue_seconds: how much longer a recovery may take if the allocation has to change.

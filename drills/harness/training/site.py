@@ -95,7 +95,7 @@ class Site:
         return {}
 
     def set_power(self, node: str, *, on: bool) -> None:
-        """Set what the site's power command says of a node; this site has none."""
+        """Set what the site's power command reports for a node; this site has none."""
 
     def status_file(self) -> Path:
         """Return the file that gets the job's exit status."""

@@ -57,7 +57,7 @@ class SlurmDaemons(DrillScheduler):
     async def start(self) -> None:
         await super().start()
         site = self.site
-        # Numbers of jobs go on after an interrupted campaign, as the witnesses remember them.
+        # Numbers of jobs continue after an interrupted campaign, as the witnesses remember them.
         lines = [f"FirstJobId={self.submissions + 1}", "KillWait=8"]
         lines += [f"NodeName={name} NodeAddr={site.address(name)} CPUs=1" for name in self.nodes]
         self._name_nodes()

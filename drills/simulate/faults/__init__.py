@@ -1,7 +1,7 @@
 """Fault scripts: what a fault of each class does to hosts, job and signals, and the truth about it.
 
 One module for each kind of part; `common` has what they share. Importing this package registers all
-scripts. They know nothing of the detector, and `scoring` knows nothing of them.
+scripts. They do not depend on the detector, and `scoring` does not depend on them.
 """
 
 from drills.simulate.faults import gpu, host, job, network

@@ -2,7 +2,7 @@
 
 Signals look like those of real machines, with the secondary symptoms: a second collector that
 reports the same event, ranks that end after the first one, the peers' transport errors. Delays are
-those of the reporting path (kernel log 0.1 to 0.4 s, an exporter's page up to 15 s).
+those of the reporting path (kernel log 0.1 to 0.4 s, an exporter's scrape up to 15 s).
 """
 
 from collections.abc import Callable
@@ -68,7 +68,7 @@ def record_fault(
 
     Args:
         accept: other classes that are right for it.
-        more: other fields of `InjectedFault`; place and nodes are the victim's by default.
+        more: other fields of `InjectedFault`; `place` and `nodes` are the victim's by default.
     """
     more.setdefault("place", {"node": victim.node})
     more.setdefault("nodes", (victim.node,))

@@ -169,7 +169,7 @@ def _stuck_driver(episode: Episode, victim: Victim, t: float) -> None:
 
 @fault_script("gpu.thermal")
 def thermal(episode: Episode, victim: Victim, t: float) -> None:
-    """Throttle a hot GPU: the job goes on, slower."""
+    """Throttle a hot GPU: the job continues, slower."""
     record_fault(
         episode, "gpu.thermal", t, victim, accept=("gpu.slow", "job.straggler"), stops=False
     )

@@ -39,7 +39,7 @@ class PodCluster(CampaignCluster):
             await self._keep_events()
 
     async def _keep_events(self) -> None:
-        """Write what Kubernetes says of its pods into the logs, if it still answers."""
+        """Write what Kubernetes reports about its pods into the logs, if it still answers."""
         with contextlib.suppress(DrillError):
             words = ("get", "nodes,jobs,pods,events", "--all-namespaces", "--request-timeout=5s")
             shown = await self.scheduler.control_plane.call("kubectl", *words)

@@ -1,4 +1,4 @@
-"""What a campaign in pods needs of the machine, and the faults that it cannot cause."""
+"""Check a machine's prerequisites for a campaign in pods; list the faults that it cannot cause."""
 
 import os
 import shutil

@@ -15,7 +15,7 @@ from outrider.rank_environment import RUN_DIR
 class PodNode(DrillNode):
     """A node with its own processes, mounts and control groups. Its kubelet starts the agent."""
 
-    #: Kubernetes waits up to 50 s with a container that has ended twice, and pods are made anew.
+    #: Kubernetes waits up to 50 s with a container that has ended twice, and pods are recreated.
     up_seconds = 180.0
 
     def __init__(self, site: PodSite, name: str) -> None:

@@ -132,7 +132,7 @@ def boot_script(site: PodSite, name: str, groups: NodeGroups) -> str:
         store=shlex.quote(str(site.cluster_folder() / f"images-{parts[-1]}")),
         kubeconfig=shlex.quote(str(site.kubeconfig())),
         address=site.address(name),
-        # As at the campaign's other sites, every node without a job may stand in for another.
+        # As at the campaign's other sites, every node without a job may replace another.
         labels=f"{GPU_LABEL}=false" if is_control else f"{GPU_LABEL}=true,{SPARE_LABEL}=true",
         pod_range=POD_RANGE,
     )

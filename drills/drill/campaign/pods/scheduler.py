@@ -15,7 +15,7 @@ from drills.harness.training.site import JOB
 class KubernetesJobs(DrillScheduler):
     """Submits the job as a Job. The chart's deliverer cordons nodes and restarts it."""
 
-    #: Pods end and are made anew, and each of them imports torch.
+    #: Pods end and are recreated, and each of them imports torch.
     requeue_seconds = 60.0
     site: PodSite
 
