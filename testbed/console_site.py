@@ -157,7 +157,7 @@ def make_history(incident: dict[str, Any], refused: str | None = None) -> list[d
 
 
 class _Other(StaticFiles):
-    """The page as another version serves it; its own files still contain their build."""
+    """The console as another version serves it; its own files still contain their build."""
 
     def __init__(self, build: str) -> None:
         super().__init__()
@@ -291,7 +291,7 @@ class ConsoleSite:
         self.do(self._runners[place].cleanup())
 
     def restart_with_build(self, place: int, build: str) -> None:
-        """Restart a witness with a page of another build."""
+        """Restart a witness with a console of another build."""
         self.stop_witness(place)
         with patch("dashboards.console.pages.StaticFiles", lambda: _Other(build)):
             self.do(self._serve(place))
@@ -311,7 +311,7 @@ class ConsoleSite:
         self.do(self._commit((), json.dumps(memory).encode()))
 
     def stand(self, job: str, attempt: int) -> None:
-        """Mark a job as standing in the leader's state."""
+        """Mark a job as down in the leader's state."""
         shown = {"job": job, "attempt": attempt, "gpus": 128, "since": time.monotonic() - 600}
         shown |= {"reason_code": "limit", "why": "it was restarted 5 times within an hour"}
         self.do(self._commit((), json.dumps({"standstills": {job: {"shown": shown}}}).encode()))

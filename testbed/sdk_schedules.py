@@ -1,9 +1,10 @@
 """Seeded schedules of host, device, copier, abort and kill, around the SDK's own code.
 
 One thread plays all parts, so a seed repeats its order. The copier makes the calls of the SDK's
-threads, and whenever it calls the device or sleeps, the seed may let the host go on, let the device
-run, end a hang, or kill the rank. The host never waits for a copy, which allows the most orders.
-What outlives a kill is the copy area: each half that is labelled whole must hold its step exactly.
+threads, and whenever it calls the device or sleeps, the seed may let the host continue, let the
+device run, end a hang, or kill the rank. The host never waits for a copy, which allows the most
+orders. What outlives a kill is the copy area: each half that is labelled whole must hold its step
+exactly.
 """
 
 import contextlib
@@ -239,7 +240,7 @@ class Play:
             self._check()
 
     def _save_at_hang(self) -> None:
-        """Count whether the last step before a hang can be saved, once all else stands still."""
+        """Count whether the last step before a hang can be saved, once all else has stopped."""
         self.is_inside = True
         control.settle()
         self.counts["hangs"] += 1
@@ -253,7 +254,7 @@ class Play:
 
 
 def play_seeds(seeds: range, folder: Path) -> tuple[Counter[str], list[int]]:
-    """Return what the schedules came across, and the seeds that left a wrong or torn state."""
+    """Return the cases that the schedules met, and the seeds that left a wrong or partial state."""
     if not dist.is_initialized():
         dist.init_process_group(BACKEND, store=dist.HashStore(), rank=0, world_size=1)
     os.environ["OUTRIDER_LOCAL_DIR"] = str(folder)

@@ -1,4 +1,4 @@
-"""What the collectors of a healthy node with eight GPUs and eight InfiniBand ports report."""
+"""The signals that the collectors of a healthy node (8 GPUs, 8 InfiniBand ports) report."""
 
 import uuid
 from collections.abc import Callable, Iterator

@@ -74,7 +74,7 @@ class Surroundings:
 
 @dataclass(slots=True, eq=False)
 class _Rank:
-    """What `MembershipReporter` reads of a slot, and the reporter of the rank's page."""
+    """What `MembershipReporter` reads of a slot, and the reporter of the rank's progress page."""
 
     rank: RankIdentity
     reporter: ProgressReporter
@@ -85,7 +85,7 @@ class LargeJobNode:
     """One node with eight GPUs.
 
     Args:
-        number: its place in the allocation.
+        number: its index in the allocation.
         identity: its name, address, boot and token.
 
     Attributes:

@@ -1,4 +1,4 @@
-"""What happens to the large job, scene by scene, and what each scene costs."""
+"""The phases of the large-job benchmark, and the measurement of what each costs."""
 
 import asyncio
 import contextlib
@@ -13,7 +13,8 @@ from testbed.large_job.site import SPARES, LargeSite, Usage, spread
 
 #: Longest wait for any one thing, seconds.
 PATIENCE_SECONDS: Final = 120.0
-#: The agents read their pages twice a second, so the reports of a step are spread over this time.
+#: The agents read their progress pages twice a second, so the reports of a step are spread over
+#: this time.
 REPORT_SECONDS: Final = 0.5
 #: Time in which the launchers connect to the coordinator, seconds for each.
 JOIN_SECONDS_A_NODE: Final = 0.0005
@@ -32,7 +33,7 @@ class LargeJob:
         self._step_seconds = step_seconds
         self._size = len(site.nodes) - SPARES
         self._witnesses = [member.name for member in site.members]
-        #: The attempt that makes steps; 0: the job stands.
+        #: The attempt that makes steps; 0: the job is stalled.
         self._training = 0
         self._steps_reported = 0
         self._have_ranks_failed = False

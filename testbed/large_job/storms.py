@@ -1,7 +1,7 @@
-"""What all nodes of a large job may report at once, played to a witness that leads.
+"""Signal storms: all nodes of a large job report at once to the leading witness.
 
-The rules know every GPU, port and mount beforehand, so one that searches the fleet for each signal
-shows as a cost that grows with the square of the job.
+The rules have seen every GPU, port and mount beforehand, so one that searches the fleet for each
+signal shows as a cost that grows with the square of the job.
 """
 
 from collections.abc import Callable, Iterable, Iterator

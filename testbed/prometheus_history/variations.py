@@ -1,7 +1,7 @@
 """One history with known faults, stored in many ways. How it is stored must not change the result.
 
 A seed chooses the faults, and the labels, letter case, field names, replicas, scrape offsets,
-restarts, gaps and habits of the store. `problems` says what is wrong with Outrider's answer.
+restarts, gaps and quirks of the store. `problems` returns what is wrong with Outrider's answer.
 """
 
 import json
@@ -252,7 +252,7 @@ def _effects(fault: Planted) -> set[str]:
 
 
 def _is_admitted(history: History, fault: Planted, until: float) -> bool:
-    """Return whether the result says that it has not seen a fault's node from it on to a time."""
+    """Return whether the result admits that it has not seen a fault's node from it on to a time."""
     return (
         bool(history.unread)
         or fault.node in map(_machine_name, history.unjudged)
