@@ -62,7 +62,7 @@ def write_site(folder: Path) -> tuple[Path, int]:
 
 
 class Witness:
-    """The witness's metrics page."""
+    """The witness's metrics endpoint."""
 
     def __init__(self, port: int, token: str) -> None:
         self._request = urllib.request.Request(

@@ -49,7 +49,7 @@ def log_in(browser: Any, url: str) -> None:
 
 
 def visit(browser: Any) -> dict[str, float]:
-    """Load the page with a stored token. Return milliseconds since the navigation began."""
+    """Load the console with a stored token. Return milliseconds since the navigation began."""
     browser.refresh()
     browser.find_element(By.TAG_NAME, "canvas")
     script = """
@@ -69,7 +69,7 @@ def update(browser: Any, stage: ConsoleSite, number: int) -> tuple[float, float]
     """Add an incident and measure the time until the map is drawn.
 
     Returns:
-        Milliseconds from the update's arrival in the page, and from the commit to the ledger.
+        Milliseconds from the update's arrival in the browser, and from the commit to the ledger.
     """
     # Other updates are drawn meanwhile, so the one that changes this node's state is looked for.
     watch = """
@@ -95,7 +95,7 @@ def update(browser: Any, stage: ConsoleSite, number: int) -> tuple[float, float]
       look();"""
     browser.refresh()  # without the listener of the run before
     browser.find_element(By.TAG_NAME, "canvas")
-    time.sleep(1.0)  # the page must be listening, and the feed at rest
+    time.sleep(1.0)  # the console must be listening, and the feed at rest
     browser.execute_async_script(watch, number)
     began = time.time() * 1e3
     stage.put(make_incident(number))

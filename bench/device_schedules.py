@@ -1,4 +1,4 @@
-"""Look for a wrong or torn copy in seeded schedules on the simulated accelerator.
+"""Look for a wrong or partially written copy in seeded schedules on the simulated accelerator.
 
     python bench/device_schedules.py [SCHEDULES [FIRST_SEED]]
 

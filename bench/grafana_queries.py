@@ -1,8 +1,8 @@
 """Measure the cost of every dashboard query with 500,000 series on a real Prometheus.
 
-Prometheus scrapes a page for each node from one process and runs the shipped recording rules. Each
-query runs five times, and the fastest run counts. Range queries have 360 points, as for three hours
-at 30 s, squeezed into the available minutes, so that they read as many samples.
+Prometheus scrapes an endpoint for each node, served by one process and runs the shipped recording
+rules. Each query runs five times, and the fastest run counts. Range queries have 360 points, as for
+three hours at 30 s, squeezed into the available minutes, so that they read as many samples.
 
 Arguments: nodes (default 1,500), seconds to scrape before the queries (default 150).
 """
@@ -68,7 +68,7 @@ FILLED = {
 
 
 def page() -> bytes:
-    """Return the metrics page of the node NODE."""
+    """Return the scrape of the node NODE."""
     made = MetricsPage(0.0)
 
     def families():
@@ -107,7 +107,7 @@ def page() -> bytes:
 
 
 def serve() -> None:
-    """Answer /nXXXX with the page of that node."""
+    """Answer /nXXXX with the scrape of that node."""
     text = page()
 
     async def answer(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:

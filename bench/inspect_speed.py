@@ -15,7 +15,7 @@ from statistics import median
 
 from train_log import mixed
 
-#: Messages of an ordinary day, with places for numbers, and one that the rules read.
+#: Messages of an ordinary day, with placeholders for numbers, and one that the rules read.
 MESSAGES = (
     'audit: type=1400 audit({a}.{b}:{c}): apparmor="DENIED" operation="open" pid={b}',
     "[UFW BLOCK] IN=eth0 OUT= MAC={a:x}:{b:x} SRC=10.0.{c}.7 DST=10.0.0.1 LEN=40 ID={a} PROTO=TCP",

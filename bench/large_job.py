@@ -24,7 +24,7 @@ from testbed.large_job.site import LargeSite
 
 
 async def measure(options: argparse.Namespace, folder: Path) -> dict[str, float]:
-    """Play all scenes, and return their figures."""
+    """Play all scenes, and return their metrics."""
     began = time.monotonic()
     site = LargeSite(folder, options.nodes, options.witnesses, options.hang, etcd=options.etcd)
     async with site.running():

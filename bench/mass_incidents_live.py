@@ -31,7 +31,7 @@ from outrider.config.security import SecuritySection
 from outrider.protocol.wire import decode_orders
 from outrider.signals import Signal, encode_batch
 
-#: An Xid that takes a node out of service once its job is over.
+#: An Xid that drains a node once its job is over.
 XID = 64
 SECONDS = 10
 JOB = "healthy"

@@ -125,7 +125,7 @@ def train(run, model, optimizer, steps):
 
 
 def async_save(model, optimizer, folder):
-    """Return the milliseconds until the training could go on."""
+    """Return the milliseconds until the training could continue."""
     began = time.perf_counter()
     weights, moments = get_state_dict(model, optimizer)
     future = dcp.async_save({"model": weights, "optimizer": moments}, checkpoint_id=str(folder))

@@ -114,7 +114,7 @@ def set_state(tool, values):
 
 
 def outcome(tool, states, folder, kind, chance):
-    """Save the second state into a folder that has the first, spoil it, and load."""
+    """Save the second state into a folder that has the first, corrupt it, and load."""
     set_state(tool, states[kind != "old weights"])
     if kind == "NaN":
         at = chance.randrange(64 * 64)

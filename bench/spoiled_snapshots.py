@@ -45,7 +45,7 @@ LIMITS = Limits(patience_seconds=0.2, publish_seconds=5.0)
 
 
 class Damage:
-    """The ways to spoil the snapshot in one step's folder. Each returns whether it is unusable."""
+    """Ways to corrupt the snapshot in one step's folder. Each returns whether it is unusable."""
 
     def __init__(self, folder: Path, foreign: Path, chance: random.Random, fence_before: bytes):
         self.folder = folder
@@ -212,7 +212,7 @@ KINDS = [name for name in vars(Damage) if not name.startswith("_")]
 
 
 def relabelled(data: bytes, facts: dict) -> bytes:
-    """Return a shard that says other things about itself."""
+    """Return a shard with altered metadata."""
     (length,) = struct.unpack_from("<Q", data)
     header = json.loads(data[8 : 8 + length])
     metadata = json.loads(header["__metadata__"]["outrider"])

@@ -2,7 +2,7 @@
 
     python bench/train_log.py [LINES]
 
-The figure uses CPU time, so that other work on the machine disturbs it less. The log is 1/7 step
+The result uses CPU time, so that other work on the machine disturbs it less. The log is 1/7 step
 lines and 6/7 ordinary text of trainers, NCCL, kubelet, HTTP and the kernel, with one incident at
 its end.
 """
@@ -71,7 +71,7 @@ def mixed(lines: int, seed: int = 1) -> Iterator[str]:
 
 
 def main() -> None:
-    """Write the log, read it and print the figures."""
+    """Write the log, read it and print the results."""
     lines = int(sys.argv[1]) if len(sys.argv) > 1 else 300_000
     with tempfile.TemporaryDirectory() as folder:
         path = Path(folder) / "mixed.log"
