@@ -23,7 +23,8 @@ DAY = 86_400.0
 TIMES_MAX = 64
 #: Expired approvals remembered.
 EXPIRED_MAX = 10_000
-#: Incidents remembered as counted by the mass-failure brake, whose window is half a minute.
+#: Incidents remembered as counted by the mass-failure circuit breaker, whose window is half a
+#: minute.
 COUNTED_MAX = 20_000
 
 
@@ -69,7 +70,7 @@ class DomainLimits:
 
 
 class GuardState(TypedDict):
-    """`Guard` as the ledger stores it; `hold_until` None: no brake."""
+    """`Guard` as the ledger stores it; `hold_until` None: breaker closed."""
 
     restarts: dict[str, list[float]]
     drastic: list[float]
@@ -94,7 +95,7 @@ class Guard:
         maintenance: nodes and jobs -> whether maintenance is on.
         approved: incidents that an operator approved; mode `advise` does not hold them back.
         paused: an operator stopped all actions.
-        hold_until: until when the mass-failure brake holds drastic actions back.
+        hold_until: until when the mass-failure circuit breaker holds drastic actions back.
         blind: so many nodes are silent at once that monitoring itself has probably failed.
     """
 
@@ -150,9 +151,10 @@ class Guard:
         """Return why an action is refused; None: it is allowed.
 
         Args:
-            in_place: it is a restart that takes no node out. A flood of drains does not hold it
+            in_place: it is a restart that drains no node. A flood of drains does not hold it
                 back: drained nodes still work, so they cannot be why the job has failed.
-            commanded: an operator asked for it. Brakes and limits are for automatic actions.
+            commanded: an operator asked for it. Circuit breakers and limits are for automatic
+                actions.
             is_amended: it replaces an order for the same attempt, and so is no further restart.
         """
         # A fault's snapshot changes nothing, and cannot be made up for.
@@ -239,20 +241,20 @@ def _in_group(node: str, names: tuple[str, ...]) -> bool:
 
 @dataclass(slots=True)
 class RepeatOffenders:
-    """Counts how often each node was taken out of service; one that returns often is unusable."""
+    """Counts how often each node was removed from service; one that returns often is unusable."""
 
     count_max: int
     seconds: float
     times: dict[str, list[float]] = field(default_factory=dict)
 
     def add(self, node: str, now: float) -> None:
-        """Count that a node was taken out of service."""
+        """Count that a node was removed from service."""
         times = self.times.setdefault(node, [])
         times.append(now)
         del times[:-TIMES_MAX]
 
     def count(self, node: str, now: float) -> int:
-        """Return how often a node was taken out within the window."""
+        """Return how often a node was removed from service within the window."""
         return sum(now - t < self.seconds for t in self.times.get(node, ()))
 
 
@@ -348,7 +350,7 @@ class Safety:
 
 @dataclass(slots=True)
 class MassBrake:
-    """Holds actions back when many nodes are to be taken out within seconds.
+    """Holds actions back when many nodes are to be drained within seconds.
 
     Attributes:
         size: number of nodes of the fleet.

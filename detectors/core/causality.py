@@ -63,7 +63,7 @@ def _peers_lost_a_faulty_node(cause: Incident, effect: Incident) -> bool | None:
 def _fault_stops_the_job(cause: Incident, effect: Incident) -> bool | None:
     """Explain a job's stop by a deeper fault, or by an earlier one of the same depth.
 
-    A job that went on for long after a fault stopped for another reason. And a cause that only
+    A job that continued for long after a fault stopped for another reason. And a cause that only
     pages does not bring the job back, so an exit that needs a restart is an incident by itself,
     except below a failed switch, where the job would only end again.
     """
@@ -171,7 +171,7 @@ def _node_is_silent(cause: Incident, effect: Incident) -> bool | None:
 
 def _pcie_error_of_a_device(cause: Incident, effect: Incident) -> bool | None:
     if cause.fault == "node.pcie" and effect.fault == "nic.degraded":
-        # The root port announces an error by address, before the device says that it is a port.
+        # The root port announces an error by address, before the device reports that it is a port.
         return cause.subject.pci == effect.subject.pci and _severity(cause) >= _severity(effect)
     if effect.fault == "node.pcie":
         return cause.fault.startswith(("gpu.", "nic.")) and _is_deeper(cause, effect)
@@ -244,7 +244,7 @@ def explains(cause: Incident, effect: Incident) -> str | None:
 def explains_in_record(cause: Incident, effect: Incident) -> str | None:
     """Return the same as `explains` for a finished record.
 
-    Live, a machine with two bad GPUs is taken out once. A record says which parts need repair: one
+    Live, a machine with two bad GPUs is drained once. A record shows which parts need repair: one
     incident for each GPU.
     """
     if not (_is_of_gpu(cause) and _is_of_gpu(effect)):

@@ -316,17 +316,17 @@ def _mismatch(
     for rank, call in calls.items():
         kinds[_kind(call.op)].append(rank)
     if len(kinds) > 1:
-        return f"operations {', '.join(sorted(kinds))}", _odd(kinds, used)
+        return f"operations {', '.join(sorted(kinds))}", _outlier_rank(kinds, used)
     sizes: dict[str, list[int]] = defaultdict(list)
     for rank, call in calls.items():
         if call.sizes and call.op.lower() in EQUAL_SIZES:
             sizes[call.sizes].append(rank)
     if len(sizes) > 1:
-        return f"sizes {', '.join(sorted(sizes)[:4])}", _odd(sizes, Counter())
+        return f"sizes {', '.join(sorted(sizes)[:4])}", _outlier_rank(sizes, Counter())
     return "", ()
 
 
-def _odd(kinds: Mapping[str, Sequence[int]], used: Counter[str]) -> tuple[int, ...]:
+def _outlier_rank(kinds: Mapping[str, Sequence[int]], used: Counter[str]) -> tuple[int, ...]:
     """Return the one rank that differs from all the others of its group.
 
     A pair has no majority: there it is the one whose operation no other group of this kind uses.
@@ -408,7 +408,8 @@ def _instances(
             if count == size or (not count and len(reported) >= size / 2):
                 found.append((name, range(size)))
                 continue
-            # After a group's first collective all its members know it, so the others are silent.
+            # After a group's first collective all its members have a record of it, so the others
+            # are silent.
             lacks = count - len(reported) == len(silent) and any(
                 position.completed > 0 for position in positions
             )

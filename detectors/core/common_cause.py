@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     import numpy.typing as npt
 
 #: Causes searched for at once; each takes a pass over all failing parts. If there are more, the
-#: mass-failure brake is responsible.
+#: mass-failure circuit breaker is responsible.
 CAUSES_MAX = 32
 #: Nodes that a cause must explain: with fewer it may be chance.
 NODES_MIN = 3

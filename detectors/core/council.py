@@ -246,14 +246,14 @@ class Council:
                 continue
             ballot = self.vote_table.ballots.get(incident.keys[0])
             if incident.details.awaits_verdict and ballot and ballot.is_suspected(now):
-                continue  # the job steps, and is in its replay
+                continue  # the job steps, and is in its rerun
             awaits_approval = incident.id in self.recovery.safety.approvals.deadlines
             if awaits_approval and self.store.jobs_on_faulty_gpu(incident):
                 continue  # its launcher started the job again, on the same GPU
             if incident.id in self.recovery.held and set(still_faulty(incident)).difference(
                 self.recovery.quarantined
             ):
-                continue  # its nodes are taken out when the pause or the brake ends
+                continue  # its nodes are drained when the pause or the circuit breaker ends
             if incident.jobs and all(
                 _has_restarted(view, job, attempt) for job, attempt in incident.jobs.items()
             ):
@@ -305,7 +305,7 @@ class Council:
         has_failed = result.outcome == "failed" and result.detail.reason_code != "spare_unfit"
         is_training = job not in self.jobs.outages.jobs
         if is_planned(incident) and has_failed and is_training and incident.state in OPEN:
-            # The job goes on training, and a restart much later would be a surprise.
+            # The job keeps training, and a restart much later would be a surprise.
             self.recovery.restarts.pop(job, None)
             self.recovery.planner.replaced.pop(job, None)
             has_no_spare = result.detail.reason_code == "no_spare"
@@ -318,7 +318,7 @@ class Council:
         return decisions
 
     def _schedulers(self, views: SchedulerViews, now: float) -> list[Decision]:
-        """Take what the schedulers say now. A node that a person has returned there is released."""
+        """Apply the schedulers' reports. A node that an operator has resumed there is released."""
         self.recovery.nodes.schedulers = views
         self.store.spares_moved = True
         decisions: list[Decision] = []
@@ -471,8 +471,8 @@ class Council:
     def _is_over(self, incident: Incident, since: float, now: float) -> str | None:
         """Return why a confirmed incident without votes since `since` is over, or None.
 
-        Witnesses retract what they suspected; those that were restarted in the meantime do not know
-        of it.
+        Witnesses retract what they suspected; those that were restarted in the meantime have no
+        record of it.
         """
         if self.store.restart_ordered(incident) or incident.response == "drain":
             return None

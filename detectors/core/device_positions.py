@@ -11,7 +11,7 @@ from typing import NamedTuple
 
 from outrider.signals import DevicesAt
 
-#: Two equal answers show that a rank stands if this much time lies between them.
+#: Two equal answers show that a rank is stalled if this much time lies between them.
 STILL_SECONDS = 2.0
 
 
@@ -29,7 +29,7 @@ class _Seen(NamedTuple):
 
 
 class DevicePositions:
-    """The places of one job's devices since its last progress. Times are seconds."""
+    """The positions of one job's devices since its last progress. Times are seconds."""
 
     def __init__(self) -> None:
         self._seen: dict[int, _Seen] = {}

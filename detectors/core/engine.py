@@ -105,7 +105,7 @@ class Engine:
     def observe_ranks(self, ranks: NodeRanks, now: float) -> list[Decision]:
         """Give the rules the signal of each rank, with a payload that is decoded only once.
 
-        A snapshot is the job's, so the rules hear once what all these ranks say of it.
+        A snapshot is the job's, so the rules receive the report of all these ranks on it once.
         """
         if ranks.first.kind == "snapshot":
             return self.observe(ranks.first, now)

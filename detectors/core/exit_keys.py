@@ -22,11 +22,11 @@ class ExitKeys:
 
     job: str
     of_rank: dict[int, Subject | None] = field(default_factory=dict)
-    _alike: dict[tuple[str, str], dict[int, Subject]] = field(default_factory=dict)
+    _by_fault_and_response: dict[tuple[str, str], dict[int, Subject]] = field(default_factory=dict)
 
     def assign(self, rank: int, fault: str, response: str) -> Subject | None:
         """Return what identifies the suspicion of an exit; None: another rank's stands for it."""
-        alike = self._alike.setdefault((fault, response), {})
+        alike = self._by_fault_and_response.setdefault((fault, response), {})
         if len(alike) < NAMED_RANKS_MAX:
             alike[rank] = Subject(job=self.job, rank=rank)
         elif len(alike) == NAMED_RANKS_MAX:

@@ -56,9 +56,9 @@ class OpenIndex:
 
     def __init__(self) -> None:
         self.on_node: dict[str, dict[str, None]] = {}
-        self._of_job: dict[str, dict[str, None]] = {}
+        self._by_job: dict[str, dict[str, None]] = {}
         self._effects_on_job: dict[str, dict[str, None]] = {}
-        self._of_many: dict[str, None] = {}
+        self._multi_node: dict[str, None] = {}
         #: Incident -> its number, which grows, and the nodes and jobs that have an entry of it.
         self._numbers: dict[str, int] = {}
         self._nodes: dict[str, list[str]] = {}
@@ -72,7 +72,7 @@ class OpenIndex:
             self._numbers[name] = self._next
             self._next += 1
             if affects_many_nodes(incident):
-                self._of_many[name] = None
+                self._multi_node[name] = None
         known = self._nodes.get(name, [])
         if known != incident.nodes:
             self._leave(self.on_node, known, name)
@@ -82,7 +82,7 @@ class OpenIndex:
         jobs = self._jobs.setdefault(name, set())
         for job in incident.jobs.keys() - jobs:
             jobs.add(job)
-            self._of_job.setdefault(job, {})[name] = None
+            self._by_job.setdefault(job, {})[name] = None
             if can_follow_from_job(incident):
                 self._effects_on_job.setdefault(job, {})[name] = None
 
@@ -91,10 +91,10 @@ class OpenIndex:
         name = incident.id
         if self._numbers.pop(name, None) is None:
             return
-        self._of_many.pop(name, None)
+        self._multi_node.pop(name, None)
         self._leave(self.on_node, self._nodes.pop(name, []), name)
         jobs = self._jobs.pop(name)
-        self._leave(self._of_job, jobs, name)
+        self._leave(self._by_job, jobs, name)
         self._leave(self._effects_on_job, jobs, name)
 
     @staticmethod
@@ -107,16 +107,16 @@ class OpenIndex:
 
     def of_job(self, job: str) -> list[str]:
         """Return the incidents that touch a job, or did."""
-        return list(self._of_job.get(job, ()))
+        return list(self._by_job.get(job, ()))
 
     def causes(self, incident: Incident) -> list[str]:
         """Return the incidents that may explain one (see `causality.explains`), oldest first."""
-        found = dict(self._of_many)
+        found = dict(self._multi_node)
         for node in incident.nodes:
             found |= self.on_node.get(node, {})
         if can_follow_from_job(incident):
             for job in incident.jobs:
-                found |= self._of_job.get(job, {})
+                found |= self._by_job.get(job, {})
         return sorted(found, key=self._numbers.__getitem__)
 
     def effects(self, incident: Incident) -> list[str]:
@@ -555,7 +555,7 @@ class IncidentStore:
         return [incident.change(now, state.value), *self._return_suspect(incident, now)]
 
     def _return_suspect(self, incident: Incident, now: float) -> list[Decision]:
-        """Release the node that a job left for a replay, unless something is known against it.
+        """Release the node that a job left for a rerun, unless something is known against it.
 
         Until then the job's launchers do not use it, not even as a spare.
         """
@@ -778,7 +778,7 @@ class IncidentLifecycle:
         return self._open(tally, now)
 
     def revive(self, keys: list[str], now: float) -> list[Decision]:
-        """Open incidents for votes that go on after the cause that had taken them in is over."""
+        """Open incidents for votes that continue after the cause that explained them is over."""
         decisions: list[Decision] = []
         for key in keys:
             cause = self.store.of_key(key)
@@ -835,7 +835,7 @@ class IncidentLifecycle:
         return []
 
     def _escalate(self, incident: Incident, vote: Vote, tally: Tally, now: float) -> list[Decision]:
-        """Publish a confirmed incident again if it asks for more or its place is known better."""
+        """Publish a confirmed incident again if it asks for more or is located more exactly."""
         asks_for_more = RESPONSES.index(vote.response) > RESPONSES.index(incident.asked)
         is_located = tally.agreed and (
             vote.culprit != incident.culprit

@@ -294,7 +294,7 @@ class JobController:
     def _asking_for_restart(self, state: JobState, now: float) -> Incident | None:
         """Return the open incident that wants a job's present attempt ended.
 
-        That is one about this attempt, or one that has taken out a node on which it has started.
+        That is one about this attempt, or one that has drained a node on which it has started.
         """
         nodes = self._recovery.nodes
         on_nodes = (nodes.quarantined[node] for node in state.node_ranks.keys() & nodes.quarantined)
@@ -344,7 +344,7 @@ class JobController:
         """Return the file system that hangs under a job, as long as the job waits for it.
 
         A job leaves a node whose own client hangs, and does not wait. Nor does it wait on a rank's
-        error alone: no reading would say when that storage is back.
+        error alone: no reading would show when that storage is back.
         """
         for incident in self._store.open_on_job(job):
             if (

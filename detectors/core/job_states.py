@@ -78,7 +78,7 @@ class JobFacts:
         lacks_nodes_until: until when the description that names its nodes is waited for.
         phase_seconds: the limit of its present phase.
         start_seconds: its slowest start so far; None: unknown, or it neither starts nor trains.
-        scheduled: what its scheduler says; None: nothing.
+        scheduled: what its scheduler reports; None: nothing.
         restart: the last decision on its restart; `is_saving`: that waits for a snapshot.
         effect_due_t: by when an ordered restart must have started the next attempt.
         offer_has_changed: its scheduler has other nodes to offer than when that order failed.
@@ -124,7 +124,7 @@ class JobFacts:
 
     @property
     def scheduler_failure(self) -> str:
-        """Why its scheduler has ended it for good; empty: it has not, or does not know the job."""
+        """Why its scheduler has ended it for good; empty: it has not, or does not list the job."""
         job = self.scheduled
         return job.reason if job is not None and job.state == "gone" else ""
 
@@ -185,7 +185,7 @@ def _was_stopped_for_a_fault(facts: JobFacts, stop: JobStop) -> bool:
         return False
     stopped_t = facts.now - stop.seconds
     if stop.kind == "quiet":
-        # If the witnesses report a hang by then, they know better when it began.
+        # If the witnesses report a hang by then, their time of its start is more accurate.
         hung_seconds = pause_seconds(facts.policy, stop.step_seconds) + VIEW_LAG_SECONDS
         return stop.seconds > hung_seconds and stopped_t <= restart.decided_t + VIEW_LAG_SECONDS
     if restart.refused is None:

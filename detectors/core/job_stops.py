@@ -34,7 +34,7 @@ def job_stop(state: JobState, *, hangs: bool, policy: Policy, now: float) -> Job
         since = state.phase_t
     elif _is_quiet(state, policy, now):
         kind = "quiet"
-        since = max(state.progress_t, 0.0)  # a restarted witness knows of no progress
+        since = max(state.progress_t, 0.0)  # a restarted witness has seen no progress
     else:
         return None
     return JobStop(

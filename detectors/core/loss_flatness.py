@@ -47,13 +47,13 @@ class Flatness:
             recent: the newest losses; with fewer than `enough`, none is flat.
             first: the first level of the run, if it is known.
         """
-        text = self._words(changes, recent, first) if len(recent) >= enough else ""
+        text = self._describe(changes, recent, first) if len(recent) >= enough else ""
         if not text:
             self._before.append(changes)
             self._noise.append(0.0 if _falls_steadily(losses, changes) else changes)
         return text
 
-    def _words(self, changes: float, recent: Sequence[float], first: float | None) -> str:
+    def _describe(self, changes: float, recent: Sequence[float], first: float | None) -> str:
         loss = recent[-1]
         least = FLAT_SPREAD * abs(loss)
         if changes < least and max(recent) - min(recent) < least:

@@ -63,7 +63,7 @@ class OperatorCommands:
     def _restart(self, event: OperatorEvent, now: float) -> list[Decision]:
         """Snapshot and restart a job, unless an order to do so is still on its way.
 
-        The command is its own approval, and no limit or brake refuses it.
+        The command is its own approval, and no limit or circuit breaker refuses it.
         """
         state = self.store.cluster.jobs.get(event.target)
         if state is None or state.ended:

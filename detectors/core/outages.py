@@ -184,26 +184,26 @@ class Outages:
 
     def agreed_stop(self, state: JobState, now: float) -> JobStop | None:
         """Return why a job makes no progress, if most witnesses see a reason."""
-        return self._most_telling(self._stops(state, now))
+        return self._most_informative(self._stops(state, now))
 
     def _agreed_outage(
         self, state: JobState, is_outage: StopTest, now: float, since: float = float("-inf")
     ) -> JobStop | None:
-        """Return how a job is down, if most witnesses say so in views that came after `since`."""
-        stop = self._most_telling(list(filter(is_outage, self._stops(state, now, since))))
+        """Return how a job is down, if most witnesses agree in views that came after `since`."""
+        stop = self._most_informative(list(filter(is_outage, self._stops(state, now, since))))
         if stop is None or stop.kind != "quiet":
             return stop
         restart = self._recovery.newest_restart(state)
         seconds = min(stop.seconds, now - restart.decided_t) if restart else stop.seconds
         return msgspec.structs.replace(stop, kind="hang", seconds=seconds)
 
-    def _most_telling(self, stops: list[JobStop]) -> JobStop | None:
+    def _most_informative(self, stops: list[JobStop]) -> JobStop | None:
         if len(stops) < self._quorum.needed:
             return None
         return max(stops, key=lambda stop: (stop.kind != "quiet", stop.seconds))
 
     def _stops(self, state: JobState, now: float, since: float = float("-inf")) -> list[JobStop]:
-        """Return what fresh views say of the job's present attempt, as of now."""
+        """Return what fresh views report of the job's present attempt, as of now."""
         return [
             msgspec.structs.replace(stop, seconds=stop.seconds + now - received.arrived)
             for witness, received in self._quorum.views.items()
@@ -269,7 +269,7 @@ class Outages:
             }
             outage.incident = own.id
             return [own.change(now, "suspected", response="watch")]
-        if now < outage.uncovered_t + self._patience(stop):
+        if now < outage.uncovered_t + self._grace_seconds(stop):
             return []
         # A hang that was merged into the closed cause is a fault of its own, and is restarted.
         decisions = self._lifecycle.revive(self._hang_keys(state), now)
@@ -333,7 +333,7 @@ class Outages:
         subject = Subject(job=state.name)
         return [f"{fault}|{subject}|{state.incarnation}" for fault in sorted(STALL_FAULTS)]
 
-    def _patience(self, stop: JobStop) -> float:
+    def _grace_seconds(self, stop: JobStop) -> float:
         """Return how long a job may go without a confirmed incident: its cause may be repaired."""
         if stop.kind != "hang":
             return CAUSE_SECONDS
@@ -347,7 +347,7 @@ class Outages:
     # --- what operators see ---
 
     def show(self, state: JobState, condition: JobCondition, now: float) -> list[Decision]:
-        """Return the change of what the carrier says of a job that is down, if there is one."""
+        """Return the change of the incident's note on a job that is down, if there is one."""
         outage = self.of(state)
         if outage is None or outage.given_up:
             return []
@@ -393,7 +393,7 @@ class Outages:
 
 
 def _withdrawn(job: str, outage: Outage, now: float) -> list[Decision]:
-    """Return the change by which an incident stops saying that a job is down."""
+    """Return the change by which an incident stops reporting that a job is down."""
     if outage.shown is None or not outage.shown.incident:
         return []
     return [StandstillChange(t=now, incident=outage.shown.incident, job=job)]

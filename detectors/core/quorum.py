@@ -116,7 +116,7 @@ class Quorum:
     Times are the leader's clock at arrival; the clocks of two witnesses are never compared.
 
     Args:
-        thresholds: say whether a second layer of evidence is awaited.
+        thresholds: define whether a second layer of evidence is awaited.
 
     Attributes:
         needed: number of witnesses that make a majority.
@@ -137,7 +137,7 @@ class Quorum:
         )
 
     def expect(self, witnesses: set[str], now: float) -> None:
-        """Expect views of witnesses that the last leader knew, so that their loss is noticed."""
+        """Expect views of witnesses that the last leader had seen, to notice their loss."""
         for witness in sorted(witnesses - self.views.keys()):
             view = WitnessView(witness=witness, t=0.0, expires_seconds=0.0, abstains=True)
             self.views[witness] = ReceivedView(
@@ -147,7 +147,7 @@ class Quorum:
     def hears(self, witness: str, node: str, since: float) -> bool:
         """Return whether the witness has received heartbeats of the node since `since`.
 
-        A witness that has not heard it since its own start does not know.
+        A witness that has had no heartbeat from it since its own start cannot judge.
         """
         received = self.views.get(witness)
         if received is None or received.arrived <= since:
@@ -197,7 +197,7 @@ class Quorum:
                     "monitor.witness_lost",
                     f"{witness} has published no view for {missing_seconds:.0f} s",
                 )
-            elif now - self._odd_since(view, others, now) >= WITNESS_SIDE_SECONDS:
+            elif now - self._outlier_since(view, others, now) >= WITNESS_SIDE_SECONDS:
                 found[witness] = (
                     "monitor.blind",
                     f"only {witness} finds {view.late_count} of {view.known} nodes silent:"
@@ -205,7 +205,7 @@ class Quorum:
                 )
         return found
 
-    def _odd_since(self, view: WitnessView, others: list[WitnessView], now: float) -> float:
+    def _outlier_since(self, view: WitnessView, others: list[WitnessView], now: float) -> float:
         """Return since when a witness alone finds many nodes late; `now` if it does not."""
         many = view.late_count >= max(WITNESS_SIDE_MIN, WITNESS_SIDE_RATIO * view.known)
         few = all(other.late_count <= WITNESS_SIDE_OTHERS * max(other.known, 1) for other in others)

@@ -25,7 +25,7 @@ ODD_PART = 0.25
 WAITING = frozenset({"collective", "gpu", "backward"})
 #: Activities that may be work, or a wait for room in the device's queue.
 UNCLEAR = frozenset({"compute", "unknown"})
-#: Places, and runs of ranks at one place, that are named.
+#: Stack locations, and runs of ranks at one location, that are named.
 PLACES_SHOWN, RUNS_SHOWN = 4, 4
 #: Processes that are kept of RAS's answers.
 BEHIND_MAX = 256
@@ -95,7 +95,7 @@ class RankPositions:
         record.groups |= {name: _without_transfers(position) for name, position in groups.items()}
 
     def add_timeout(self, rank: int, groups: dict[str, GroupRecord], t: float, now: float) -> None:
-        """Add what a watchdog says in one of its two lines."""
+        """Add what a watchdog logs in one of its two lines."""
         known = self._record(rank, t, now).groups
         for name, group in groups.items():
             known[name] = known[name] | group if name in known else group
@@ -112,16 +112,16 @@ class RankPositions:
         return self._arrived_t + SETTLE_SECONDS if 0 < len(self._records) < size else -inf
 
     def is_moving(self) -> bool:
-        """Return whether a rank has gone on in its collectives between its last two records."""
+        """Return whether a rank has advanced in its collectives between its last two records."""
         return any(record.moved for record in self._records.values())
 
     def is_still(self, head: Head) -> bool:
-        """Return whether a head, and most of those that wait for it, stood so at two times."""
+        """Return whether a head, and most ranks waiting for it, were unchanged in two samples."""
         still = {rank for rank, record in self._records.items() if record.is_still}
         return still >= set(head.ranks) and len(head.waiting & still) >= ENOUGH * len(head.waiting)
 
     def lacks_timing(self) -> bool:
-        """Return whether devices have unfinished work, and no record says what they started."""
+        """Return whether devices have unfinished work, and no record shows what they started."""
         groups = [
             position for record in self._records.values() for position in record.groups.values()
         ]
@@ -156,7 +156,7 @@ class RankPositions:
     # --- stacks ---
 
     def add_stacks(self, places: Iterable[StackPlace], of: Collection[int], t: float) -> None:
-        """Add the places of a node's ranks. `of`: the ranks that run there."""
+        """Add the stack locations of a node's ranks. `of`: the ranks that run there."""
         for stack in places:
             self._stacks.update((rank, (t, stack)) for rank in stack.ranks if rank in of)
 
@@ -185,7 +185,7 @@ class RankPositions:
         return outliers if is_few and len(self._stacks) - len(outliers) >= ENOUGH * size else []
 
     def places(self, first: Collection[int]) -> list[tuple[int, str]]:
-        """Return places in words, each with one of its ranks.
+        """Return stack locations as text, each with one of its ranks.
 
         Those of the ranks `first` lead, then come the rarest ones, and the commonest is last.
         """

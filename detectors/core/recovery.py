@@ -50,7 +50,7 @@ from outrider.incidents import (
 from outrider.rank_environment import first_attempt_in, start_of_attempt
 from outrider.recovery.failure_record import FailureRecord
 
-#: A job that starts on a node so long after it was taken out did not start there by chance: the
+#: A job that starts on a node so long after it was drained did not start there by chance: the
 #: scheduler has received the order by then.
 GIVEN_BACK_SECONDS = 180.0
 #: How the refusal of a drain begins that follows by itself once a spare is free.
@@ -60,7 +60,7 @@ HOLDS = ("brake", "paused", "maintenance")
 #: How far a job's fence may be ahead: by restarts that its launchers made, or because the ledger
 #: was lost and the leader's clock, whose milliseconds give the first fence, is hours behind.
 FENCE_LEAD_MAX = 10_000_000
-#: Incidents that are tried again in one turn of the leader when a brake or a pause ends.
+#: Incidents that are tried again in one turn of the leader when a circuit breaker or a pause ends.
 RETRIES_AT_ONCE = 500
 #: Earlier actions on a node that its release waits for: the newest ones.
 AFTER_MAX = 8
@@ -140,7 +140,7 @@ class RecoveryState(TypedDict):
     Attributes:
         replaced: a job's attempt, and the slots that its restart moved.
         loops: number of committed, failed, and last attempt of each job.
-        lost, counted: of the mass-failure brake.
+        lost, counted: of the mass-failure circuit breaker.
         actions: as `OrderedAction.to_json` returns them.
         restarts: job -> its `NewestRestart`; `records`: its `FailureRecord`.
         drained, confirmed_t: as in `NodeService`.
@@ -194,7 +194,7 @@ def plan_actions(
         jobs: those for which something is still to be ordered.
         restarts: job -> how it restarts; one that is missing does not, and operators are paged.
         snapshots: of the jobs that need one.
-        nodes: those that a restart takes out of service.
+        nodes: those that a restart removes from service.
     """
     plan: list[PlannedAction] = []
     response = incident.response
@@ -243,7 +243,7 @@ def dead_ranks(incident: Incident, state: JobState) -> set[int]:
 
 
 def _on_node(action: ActionName, node: str, cluster: ClusterState) -> PlannedAction:
-    """Plan to take a node out; a job on it that opted out of actions keeps it."""
+    """Plan to remove a node from service; a job on it that opted out of actions keeps it."""
     jobs = sorted(state.name for state in cluster.jobs_on(node))
     return PlannedAction(action, NodeTarget(node=node), jobs, [node])
 
@@ -315,8 +315,8 @@ class Recovery:
     Attributes:
         actions: decision id -> ordered action.
         restarts: job -> its newest restart that was ordered or refused.
-        held: incidents whose actions a brake, a pause or a maintenance holds back; tried again when
-            that is over.
+        held: incidents whose actions a circuit breaker, a pause or a maintenance holds back; tried
+            again when that is over.
     """
 
     def __init__(self, fleet: Fleet, policy: Policy, cluster: ClusterState, fence: int) -> None:
@@ -404,7 +404,7 @@ class Recovery:
         return actions
 
     def save(self, incident: Incident, state: JobState, now: float) -> Action:
-        """Order a snapshot of a job that goes on training, or record its refusal."""
+        """Order a snapshot of a job that keeps training, or record its refusal."""
         self.fence += 1
         incident.fence = self.fence
         action = self._decide(incident, _snapshot(state, ()), (), now)
@@ -530,7 +530,7 @@ class Recovery:
         )
 
     def _reason(self, incident: Incident, item: PlannedAction, now: float) -> str:
-        """Return why; for a node that is taken out again also how often."""
+        """Return why; for a node that is drained again also how often."""
         if item.action not in ("quarantine", "drain"):
             return incident.explanation
         node = item.nodes[0]
@@ -738,7 +738,7 @@ class Recovery:
                         refused=refused,
                     )
                     self._note_restart(job, restart)
-            # Version 1 has no actions, and may not say which jobs were restarted.
+            # Version 1 has no actions, and may not record which jobs were restarted.
             actions = filter(None, map(self.actions.get, incident.actions))
             decisions = {action.job: action.decision_id for action in actions}
             has_acted = incident.response == "restart" and incident.actions
@@ -797,7 +797,7 @@ class Recovery:
             self.spares.claimed.pop(name, None)
 
     def release(self, event: OperatorEvent, incidents: dict[str, Incident], now: float) -> Action:
-        """Return a node to service. The order waits for those that took the node out."""
+        """Return a node to service. The order waits for those that drained the node."""
         node = event.target
         self.fence += 1
         incident = self.nodes.release(node, self.fence, now) or next(
@@ -850,7 +850,7 @@ class Recovery:
             if now - removed_t.get(node, now) >= GIVEN_BACK_SECONDS
         ]
 
-    # --- brakes ---
+    # --- circuit breakers ---
 
     def retry_t(self, incidents: dict[str, Incident]) -> float:
         """Return when actions that are held back can be tried again; infinity: it is not known."""

@@ -23,19 +23,19 @@ class StepFigures(NamedTuple):
     samples: str = ""
 
 
-#: Rank -> step -> its figures.
+#: Rank -> step -> its metrics.
 Figures = Mapping[int, Mapping[int, StepFigures]]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Comparison:
-    """The result of a replay.
+    """The result of a rerun.
 
     Attributes:
         result: `same`: the steps went wrong again; `other`: they did not.
         step: the first one with another result; else the first that went wrong.
         doubt: why the job is not seen to be deterministic; empty: it is.
-        repeated: number of sound figures that are the same to the bit.
+        repeated: number of unaffected metrics that are the same to the bit.
         ranks: those whose own loss had another result, where all others' was the same.
     """
 
@@ -47,7 +47,7 @@ class Comparison:
 
 
 class _Pair(NamedTuple):
-    """One figure in both runs."""
+    """One metric in both runs."""
 
     step: int
     rank: int
@@ -78,10 +78,10 @@ class _Pair(NamedTuple):
 def compare(
     before: Figures, after: Figures, *, onset: int, first_ranks: Collection[int], size: int
 ) -> Comparison | None:
-    """Return the result of a replay; None: it has no figures of the step that went wrong.
+    """Return the result of a rerun; None: it has no metrics of the step that went wrong.
 
     Args:
-        before, after: of the first run, and of the replay.
+        before, after: of the first run, and of the rerun.
         onset, first_ranks: the first step that went wrong, and the ranks that reported it.
         size: number of ranks in the job.
     """
@@ -101,11 +101,11 @@ def compare(
         or (pair.step == step and pair.is_loss and not pair.differs)
         if pair.is_finite or pair.share
     ]
-    caveat = _other_samples(before, after) or _doubt(healthy, changed)
+    caveat = _other_samples(before, after) or _determinism_caveat(healthy, changed)
     repeated = sum(not pair.share for pair in healthy)
     if step is not None and not caveat and all(pair.has_healed for pair in changed):
         ranks = tuple(pair.rank for pair in changed if pair.is_loss)
-        # A stage of a pipeline that has no loss spoils that of the last stage.
+        # A stage of a pipeline that has no loss corrupts that of the last stage.
         have_loss = sum(step in steps and bool(steps[step].loss) for steps in after.values())
         is_own = have_loss == size and any(pair.step == step for pair in healthy)
         return Comparison(
@@ -132,8 +132,8 @@ def _pairs(before: Figures, after: Figures) -> Iterator[_Pair]:
                 yield _Pair(step, rank, False, original.norm, other.norm)
 
 
-def _doubt(healthy: list[_Pair], changed: list[_Pair]) -> str:
-    """Return why these figures do not show that the changed ones are computed reproducibly."""
+def _determinism_caveat(healthy: list[_Pair], changed: list[_Pair]) -> str:
+    """Return why these metrics do not show that the changed ones are computed reproducibly."""
     if others := [pair.share for pair in healthy if pair.share]:
         largest = max(others)
         size = f", by up to {largest:.1e} of their value" if math.isfinite(largest) else ""

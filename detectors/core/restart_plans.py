@@ -114,7 +114,7 @@ class RestartPlanner:
         incident = causes[0]
         rerun = incident.details.replay
         suspects = self.suspects(state.name, now)
-        # The node of a replay may well be healthy: without a spare, the job does not wait for one.
+        # The node of a rerun may well be healthy: without a spare, the job does not wait for one.
         rerun_nodes = {rerun.node} if rerun and rerun.node else set()
         faulty = {node for cause in causes for node in still_faulty(cause)}
         vacated = {

@@ -99,7 +99,7 @@ def add_rules(
             views,
             JobProgressRule(context),
         ],
-        # Exits and hangs wait for the verdict on a silent node, so they must know of it.
+        # Exits and hangs wait for the verdict on a silent node, so they need a reference to it.
         first_in_time=[heartbeats, silence, domains, unstable, links, host, health, xids],
         # An exit has one cause: reports that name an error come before a part that looks stuck.
         first_for_exits=[xids, messages, host, links, driver],

@@ -47,9 +47,9 @@ class SchedulerView(msgspec.Struct, frozen=True, kw_only=True):
 
     Attributes:
         drained: node that someone other than Outrider has drained -> the reason.
-        returned: node that Outrider has taken out, and that is in service -> when that was read,
+        returned: node that Outrider has drained, and that is in service -> when that was read,
             seconds on the ledger's clock.
-        idle: some nodes that are in service and have no work, as far as the scheduler says.
+        idle: some nodes that are in service and have no work, as far as the scheduler reports.
     """
 
     drained: dict[str, str] = {}
@@ -75,7 +75,7 @@ class SchedulerViews:
                     self._jobs[name] = job
 
     def job(self, state: JobState) -> ScheduledJob | None:
-        """Return what its scheduler says of a job's present attempt; None: nothing."""
+        """Return what its scheduler reports of a job's present attempt; None: nothing."""
         job = self._jobs.get(state.name)
         is_same = job is not None and (job.launch, job.attempt) == (state.launch, state.attempt)
         return job if is_same else None

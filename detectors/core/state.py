@@ -45,7 +45,8 @@ from outrider.signals import (
 #: Number of step durations whose median is a job's usual step: few enough to follow a drift, many
 #: enough that a slow save does not matter.
 STEP_WINDOW = 64
-#: Steps after which a job has a pace; the first ones are slow (up to 5.6 times the median).
+#: Steps after which a job has a usual step time; the first ones are slow (up to 5.6 times the
+#: median).
 PACE_STEPS = 5
 #: Larger attempt numbers are ignored as errors: all later ones would look old.
 ATTEMPT_MAX = 1_000_000
@@ -53,7 +54,7 @@ ATTEMPT_MAX = 1_000_000
 LAUNCHES_MAX = 8
 #: So long after one rank has started over, the others may still report their last steps before.
 STARTING_OVER_SECONDS = 60.0
-#: Sources that read steps from a log or a page of metrics, possibly after the rank has ended.
+#: Sources that read steps from a log or a scrape, possibly after the rank has ended.
 INDIRECT_SOURCES: Final = frozenset({"logs", "trainer"})
 #: Jobs kept at once; ended ones are dropped first.
 JOBS_MAX = 1024
@@ -210,7 +211,7 @@ class GpuIndex:
     def join_by_code(self, gpu: Gpu, code: int, now: float) -> Gpu:
         """Return the GPU that a code is about, after joining two that are one.
 
-        A collector that knows only the address and one that knows only the UUID report one GPU:
+        A collector that reports only the address and one that reports only the UUID report one GPU:
         their names do not contradict each other, and the same code twice within seconds on two GPUs
         of one node is far rarer.
         """
@@ -366,7 +367,7 @@ class JobState:
         self.follows_a_run = follows_a_run
         self.behind = behind
         if follows_a_run:
-            self.steps.clear()  # the next run may have another pace
+            self.steps.clear()  # the next run may have another step time
 
     def has_reached(self, steps: NodeSteps) -> bool:
         """Return whether steps are of this attempt's ranks, not its newest, and none goes back."""
@@ -441,7 +442,7 @@ class JobState:
         return self.epoch + (is_again or follows_an_end(self.described, outcome, attempt, payload))
 
     def begin_launch(self, launch: str, attempt: int, now: float) -> None:
-        """Begin a submission: its attempts count from 1 again, and its pace may differ."""
+        """Begin a submission: its attempts count from 1 again, and its step time may differ."""
         self.old_launches = (*self.old_launches, self.launch)[-LAUNCHES_MAX:]
         self.launch = launch
         self.described = DescribedStart()
@@ -449,7 +450,7 @@ class JobState:
         self.begin(attempt, now)
 
     def recall(self, known: KnownJob, now: float) -> None:
-        """Continue with the progress that the engine before this one knew."""
+        """Continue with the progress that the engine before this one had recorded."""
         self.phase, self.phase_t, self.moved_t = known.phase, now, now
         self.knows_exits = known.stop is None and known.phase != "end"
         self.step = known.step
@@ -499,7 +500,7 @@ class ClusterState:
         self.node: dict[str, Node] = {}
         self._topology: Topology | None = None
         self._index_nodes(fleet)
-        #: Node outside the fleet -> its last heartbeat. Other witnesses may know it already.
+        #: Node outside the fleet -> its last heartbeat. Other witnesses may have it already.
         self.outsiders: dict[str, float] = {}
         self.jobs: dict[str, JobState] = {}
         self.node_jobs: dict[str, tuple[str, ...]] = {}
@@ -585,7 +586,7 @@ class ClusterState:
         return self._rank_uuids.get(state.slots[rank][0], {}).get(state.name, {}).get(rank)
 
     def slot_of(self, state: JobState, rank: int) -> tuple[str, int | None]:
-        """Return a rank's node and its GPU's index: by the UUID, else as the job's slots say."""
+        """Return a rank's node and its GPU's index: by the UUID, else from the job's slots."""
         node, index = state.slots[rank]
         uuid = self._uuid_of(state, rank)
         return node, index if uuid is None else self.gpus.index_of(node, uuid)

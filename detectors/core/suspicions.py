@@ -69,7 +69,7 @@ class Suspicion:
 
     def update(self, newer: "Suspicion") -> bool:
         """Take over a newer finding on the same fault. Return whether the vote changes."""
-        before = self._opinion()
+        before = self._vote_content()
         merge_evidence(self.evidence, newer.evidence, EVIDENCE_MAX)
         self.subject |= newer.subject
         if newer.whole_node:
@@ -85,13 +85,13 @@ class Suspicion:
         self.reason = newer.reason
         self.reason_code = newer.reason_code
         changed = self.details.update(newer.details)
-        return changed or self._opinion() != before
+        return changed or self._vote_content() != before
 
     def layers(self) -> tuple[str, ...]:
         """Return the layers with confirming evidence, in a fixed order."""
         return confirming_layers(self.evidence)
 
-    def _opinion(self) -> tuple[object, ...]:
+    def _vote_content(self) -> tuple[object, ...]:
         return (
             self.verdict,
             self.sure,
@@ -282,7 +282,7 @@ class SuspicionTable:
     def retract(
         self, key: str, now: float, reason: str, evidence: tuple[Evidence, ...] = ()
     ) -> None:
-        """Retract a suspicion; a last vote says so."""
+        """Retract a suspicion; a last vote announces that."""
         known = self.by_key.get(key)
         if known is not None and known.verdict is Verdict.FAULTY:
             known.verdict = Verdict.CLEAR

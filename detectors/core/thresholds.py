@@ -26,7 +26,7 @@ class Thresholds:
     sees_nodes: bool = True
     #: Jobs report their members, attempts, restores and exits.
     sees_jobs: bool = True
-    #: An incident stands for a part to repair, and not for a node to take out once.
+    #: An incident stands for a part to repair, and not for a node to drain once.
     counts_parts: bool = False
 
     # --- evidence of one layer ---
@@ -57,7 +57,7 @@ class Thresholds:
 
     # --- hosts and ports ---
     #: An operator is paged for a task that is blocked for this long. The kernel reports it each
-    #: 120 s; the second report says that it was not load.
+    #: 120 s; the second report shows that it was not load.
     blocked_task_seconds: float = 240.0
     #: Culprit of a task that is blocked in a remote file system. Live, other nodes would report
     #: a server that hangs.
@@ -67,13 +67,13 @@ class Thresholds:
     #: Ports of one node that went down within this time of each other have one cause.
     ports_together_seconds: float = inf
 
-    # --- figures of training ---
+    # --- metrics of training ---
     #: Steps that are not finite after which a finite loss takes the suspicion back; None: never.
     #: Live, the operator decides whether the weights are still good, and until then the snapshots
     #: made since are not used.
     nan_healing_steps: int | None = None
     #: Reports that a loss must have changed over before a constant one is a fault: programs
-    #: report a constant until they know better.
+    #: report a constant until they have a real value.
     changing_loss_reports: int = 10
     #: Upper bounds for `[detection] loss_diverged_reports` and `loss_flat_reports`.
     diverged_reports_max: float = inf

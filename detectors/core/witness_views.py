@@ -14,8 +14,8 @@ from outrider.incidents import Decision, JobStop, StopKind, Vote, WitnessView
 
 #: Interval of `WitnessView`s: well below `vote_seconds`, and short compared with a probe.
 VIEW_SECONDS = 1.0
-#: Nodes listed in a view; more are only counted (`quiet_count`), and the mass-failure brake is
-#: responsible.
+#: Nodes listed in a view; more are only counted (`quiet_count`), and the mass-failure circuit
+#: breaker is responsible.
 VIEW_NODES_MAX = 2_000
 #: A node outside the fleet is listed so long after its last heartbeat: beyond any verdict on it.
 OUTSIDER_SECONDS = 600.0
@@ -64,7 +64,7 @@ class WitnessViews(Rule):
     def _has_new_stop(self, decisions: list[Decision], now: float) -> bool:
         """Return whether votes are on a job that has just stopped.
 
-        A view goes with them then, so that the first page can say that the job stands.
+        A view goes with them then, so that the first page can report that the job is down.
         """
         known = {name for name, stop in self._stops.items() if stop.kind != "quiet"}
         names = {vote.subject.job for vote in decisions if isinstance(vote, Vote)} - known

@@ -49,7 +49,7 @@ class JobOutcome:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Answer:
-    """What `inspect` says about its input.
+    """The result of `inspect` for its input.
 
     Attributes:
         batches: what was analyzed.

@@ -88,7 +88,7 @@ class Part:
 
 @dataclass(frozen=True, kw_only=True)
 class Context:
-    """What the site knows. `job`: a name, None (no job runs there) or `UNKNOWN`."""
+    """The site's facts on the files. `job`: a name, None (no job runs there) or `UNKNOWN`."""
 
     node: str | None = None
     job: str | None = UNKNOWN
@@ -109,7 +109,7 @@ class Context:
     expected_gpus: int | None = None
     #: the site's overrides of the catalogue's codes
     overrides: CatalogueSection | None = None
-    #: the site's limits for GPUs, loss and pace
+    #: the site's limits for GPUs, loss and step time
     reading_limits: ReadingLimits = field(default_factory=ReadingLimits)
     #: receives the reason why a finding or some lines were dropped or ranked lower
     explain: Note = field(default=quiet, compare=False)

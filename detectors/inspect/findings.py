@@ -70,7 +70,7 @@ class FindingData(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True)
         incident, t, votes: of the incident that a recorded trace leads to.
         unread_lines: serious lines that could not be read.
         message: the entry of the catalogue that explains the first line of the evidence.
-        advice: what that entry says to do.
+        advice: what that entry recommends.
         job: the id or the first file of its job, if the input has the logs of several.
         earlier: the attempt or boot that it is of, unless that is the newest.
     """
@@ -102,12 +102,12 @@ class FirstFailure:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Finding:
-    """One incident. `finding()` makes it and fills in what the catalogue knows of the fault.
+    """One incident. `finding()` makes it and fills in what the catalogue has on the fault.
 
     `next_steps` are the operator's first steps; the text output shows them, the JSON does not.
     `observed` is the explanation without its guess at the cause, for where the cause is known.
-    `is_vague`: the rules know only that a process ended, not for what kind of reason.
-    `headline`: the first sentence of the explanation, if it says more than the class does.
+    `is_vague`: the rules found only that a process ended, not for what kind of reason.
+    `headline`: the first sentence of the explanation, if it is more specific than the class.
     `prevents_healthy_verdict`: even at `watch`, its input cannot be called healthy.
     """
 
@@ -285,7 +285,7 @@ def part_finding(
         subject: the names of the part.
         why: the explanation.
         evidence: the lines that show the fault.
-        context: what the site knows.
+        context: the site's facts.
         response, culprit, repair: None: those of the catalogue.
     """
     known = FAULTS[fault]

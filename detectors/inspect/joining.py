@@ -204,7 +204,9 @@ def _join_parts(findings: list[Finding], context: Context) -> list[Finding]:
 
 
 def _is_about_same_part(first: Finding, second: Finding) -> bool:
-    return _same_part(first.subject, second.subject) and not (_of_job(first) or _of_job(second))
+    return _same_part(first.subject, second.subject) and not (
+        _is_job_fault(first) or _is_job_fault(second)
+    )
 
 
 def _fits_several_machines(candidate: Finding, found: list[Finding]) -> bool:
@@ -215,7 +217,7 @@ def _fits_several_machines(candidate: Finding, found: list[Finding]) -> bool:
     return len(nodes - {None}) > 1
 
 
-def _of_job(found: Finding) -> bool:
+def _is_job_fault(found: Finding) -> bool:
     return found.fault.startswith("job.")
 
 
@@ -246,7 +248,7 @@ def _explains(part: Finding, job: Finding, context: Context) -> bool:
     if job.fault == "job.hang" and job.culprit == "gpu" and part.xids and part.culprit == "app":
         # A program's invalid access stops its GPU: the GPU is not to be blamed for the hang.
         return part.subject.gpu in (None, job.subject.gpu)
-    if _of_job(part) or RESPONSES.index(part.response) < RESPONSES.index("drain"):
+    if _is_job_fault(part) or RESPONSES.index(part.response) < RESPONSES.index("drain"):
         return False
     if job.fault == "job.app_error" and not _may_be_of_gpu(part, job, context):
         # A program's error comes from a GPU only if the log names that GPU.

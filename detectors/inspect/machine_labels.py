@@ -20,8 +20,8 @@ _HEADING: Final = re.compile(
     rb"[:=#*< -]{0,80}+\r?(?=\n)"
     rb"|[=| ]{0,80}+(?P<tool>NVSMI LOG(?==)|NVIDIA-SMI(?= \d)))"
 )
-#: Any other prompt, command or sentence that may say whose lines follow, in lower case.
-_OF_A_MACHINE: Final = re.compile(
+#: Any other prompt, command or sentence that may show whose lines follow, in lower case.
+_MACHINE_HINT_PATTERN: Final = re.compile(
     r"(?<![a-z_/=-])(?:dmesg|journalctl|kern(?:el)?[. ]log|syslog|ssh|node|host(?:name)?|machine"
     r"|server|box)(?![a-z_])|节点|机器|服务器"
     r"|\b(?:on|from|of|for|at) (?!cuda|rank|step|epoch)[a-z][a-z._-]{0,60}\d"
@@ -33,24 +33,28 @@ _OF_A_MACHINE: Final = re.compile(
 _LINES_ABOVE: Final = 200
 _SENTENCE_CHARS_MAX: Final = 160
 #: A program's own line: it has a time or a rank, or is a part of a traceback.
-_OF_A_PROGRAM: Final = re.compile(
+_PROGRAM_LINE_PATTERN: Final = re.compile(
     r"^\W{0,9}(?:\d|rank|file |kern +:|srun:|slurmstepd)|^[\s{]|\d:\d\d:\d|nccl |error|warning|numa"
 )
-_OF_A_RUN: Final = re.compile(r"(?i)(?<![a-z])(?:epoch|step|iter\w*|fold|stage|phase|trial) ?\d")
+_TRAINING_TERM_PATTERN: Final = re.compile(
+    r"(?i)(?<![a-z])(?:epoch|step|iter\w*|fold|stage|phase|trial) ?\d"
+)
 _SSH: Final = re.compile(r"\bssh (?:-[tqTn]+ )*(?:[\w.-]+@)?(\w[\w.-]*) ")
 _READS_OWN_LOG: Final = re.compile(
     r"(?:sudo )?(?:dmesg|journalctl|\w+-smi|ib(?:stat|v_|dev)|dcgmi (?!.*--host)"
     r"|(?:cat|tail|z?grep) .*/var/log/(?:kern|syslog|messages|dmesg))"
 )
 _TAG: Final = re.compile(r"\[?([\w./-]{1,300}+)\]?(?::(?:\d{1,9}:)?\s*|\s+\|\s*|\s+)")
-_OF_KERNEL: Final = re.compile(r"kernel: |[\w-]{1,30} [0-9a-f]{4}:[0-9a-f]{2}:[0-9a-f]{2}\.\d: ")
-#: The parts of a file's name that say what it holds, and how it was rotated and packed.
-_OF_ANY_LOG: Final = re.compile(
+_KERNEL_LINE_PATTERN: Final = re.compile(
+    r"kernel: |[\w-]{1,30} [0-9a-f]{4}:[0-9a-f]{2}:[0-9a-f]{2}\.\d: "
+)
+#: The parts of a file's name that describe what it holds, and how it was rotated and packed.
+_GENERIC_LOG_NAME_PATTERN: Final = re.compile(
     r"(?:^|[._-])(?:dmesg|kern|kernel|kmsg|syslog|messages|journal|log|txt|out|gz|xz)"
     r"(?:[.-]?\d+)*(?![a-z])"
 )
 _HOST: Final = re.compile(r"[A-Za-z][\w.-]*\d[\w.-]*|\d{1,3}(?:\.\d{1,3}){3}")
-#: Syslog's host after a date in any language, and what stands between the cells of a table.
+#: Syslog's host after a date in any language, and what is between the cells of a table.
 _AFTER_ANY_DATE: Final = re.compile(
     r"\d:\d\d:\d\d (?![AP]M |[A-Z]{3,4} )([A-Za-z][\w.-]*) kernel: "
 )
@@ -175,13 +179,15 @@ class MachineLabels:
             elif tool:
                 self._tools.add(tool)
                 continue
-            elif _OF_A_RUN.search(title):
+            elif _TRAINING_TERM_PATTERN.search(title):
                 continue
             if title:  # it may as well name a run or a GPU
                 self._may_have_titles = True
                 label = MachineLabel(title, self._headings[-1].host)
             else:
-                label = _of_name(file) if file else _of_prompt(host, command.strip())
+                label = (
+                    _label_from_name(file) if file else _label_from_prompt(host, command.strip())
+                )
             self._numbers.append(first)
             self._headings.append(label)
 
@@ -229,9 +235,13 @@ class MachineLabels:
             return None
         if tag[1][0].isdigit() and not _HOST.match(tag[1]):
             return None  # a time, or the number of a line
-        label = _of_name(tag[1])
+        label = _label_from_name(tag[1])
         rest = line[tag.end() :]
-        is_kernels = _OF_KERNEL.match(rest) or begins_as_kernel_message(rest) or is_kernel_log(rest)
+        is_kernels = (
+            _KERNEL_LINE_PATTERN.match(rest)
+            or begins_as_kernel_message(rest)
+            or is_kernel_log(rest)
+        )
         return label if is_kernels or label.host in self.hosts else None
 
     def notes(self, *, is_node_known: bool) -> list[str]:
@@ -253,7 +263,11 @@ def _in_unknown_prefix(line: str) -> MachineLabel | None:
         return MachineLabel(syslog[1], syslog[1])
     cells = _BETWEEN_CELLS.split(line[:_PREFIX_CHARS_MAX].lstrip('"'))
     for at, cell in enumerate(cells[2:], 2):  # a single cell before the message is a tag
-        if _OF_KERNEL.match(cell) or begins_as_kernel_message(cell) or is_kernel_log(cell):
+        if (
+            _KERNEL_LINE_PATTERN.match(cell)
+            or begins_as_kernel_message(cell)
+            or is_kernel_log(cell)
+        ):
             names = " ".join(filter(_HOST.fullmatch, cells[:at]))
             return MachineLabel(names, None) if names else None
     return None
@@ -262,9 +276,11 @@ def _in_unknown_prefix(line: str) -> MachineLabel | None:
 @lru_cache(maxsize=1024)
 def _may_name_machine(line: bytes) -> bool:
     text = line.decode("utf-8", "replace").rstrip()
-    if _OF_A_PROGRAM.search(text.lower()) or not _OF_A_MACHINE.search(text.lower()):
+    if _PROGRAM_LINE_PATTERN.search(text.lower()) or not _MACHINE_HINT_PATTERN.search(text.lower()):
         return False
-    return not (_OF_KERNEL.match(text) or begins_as_kernel_message(text) or is_kernel_log(text))
+    return not (
+        _KERNEL_LINE_PATTERN.match(text) or begins_as_kernel_message(text) or is_kernel_log(text)
+    )
 
 
 def listed(names: dict[str, None]) -> str:
@@ -279,7 +295,7 @@ def file_names(sources: Sequence[Source]) -> dict[Source, str]:
     return {source: stem if counts[stem] == 1 else source.name for source, stem in stems.items()}
 
 
-def _of_prompt(host: str, command: str) -> MachineLabel:
+def _label_from_prompt(host: str, command: str) -> MachineLabel:
     """Return the label of a command's output; a saved file may be of any machine."""
     remote = _SSH.search(command)
     own = host if _READS_OWN_LOG.match(command) else None
@@ -287,8 +303,8 @@ def _of_prompt(host: str, command: str) -> MachineLabel:
 
 
 @lru_cache(maxsize=1024)
-def _of_name(name: str) -> MachineLabel:
+def _label_from_name(name: str) -> MachineLabel:
     """Return the label of a tag or a path, which names a machine if one part has a number."""
-    parts = (_OF_ANY_LOG.sub("", part).strip("._-") for part in name.split("/"))
+    parts = (_GENERIC_LOG_NAME_PATTERN.sub("", part).strip("._-") for part in name.split("/"))
     hosts = set(filter(_HOST.fullmatch, parts))
     return MachineLabel(name, hosts.pop() if len(hosts) == 1 and name[:4] != "pod/" else None)

@@ -26,12 +26,12 @@ from outrider.signals import Subject
 
 
 def analyze(sources: Sequence[Source], context: Context) -> list[Finding]:
-    """Return the incidents that pages of metrics show, one scrape or several."""
+    """Return the incidents that one scrape or several show."""
     table = read_table(sources, context)
     found = _replayed(table, context) + _silent(table, context)
     found += by_subject(_fields(table, context), context)
     _note_unknown_health(table, sources, found)
-    _note_unplaced_losses(table, sources, context)
+    _note_unattributed_packet_loss(table, sources, context)
     broken = any(
         finding.fault.startswith("gpu.") and finding.response in ("drain", "restart")
         for finding in found
@@ -54,7 +54,9 @@ def _note_unknown_health(table: Table, sources: Sequence[Source], found: list[Fi
                 by_file[series.file].note_gap(why)
 
 
-def _note_unplaced_losses(table: Table, sources: Sequence[Source], context: Context) -> None:
+def _note_unattributed_packet_loss(
+    table: Table, sources: Sequence[Source], context: Context
+) -> None:
     """Warn of ports that lose packets, where only their switches could show a fault."""
     losing = [
         port
@@ -117,7 +119,7 @@ def _replayed(table: Table, context: Context) -> list[Finding]:
     for signal, line in found:
         recording.add(signal, line)
     return [
-        # A page shows that a machine was booted, but not whether this was intended.
+        # A scrape shows that a machine was booted, but not whether this was intended.
         replace(finding, response="watch", decisive=False)
         if finding.fault == "node.reboot"
         else finding
@@ -161,7 +163,7 @@ IDLE_PART_MAX: Final = 0.25
 def find_hang(table: Table, context: Context) -> list[Finding]:
     """Return at most one finding: the job hangs, and the odd GPU if there is one.
 
-    The page must have several scrapes and GPUs that compute at its beginning: a GPU that never
+    The input must have several scrapes and GPUs that compute at its beginning: a GPU that never
     computed has not stopped.
     """
     gpus = [

@@ -127,12 +127,12 @@ def gpu_signals(table: Table, context: Context) -> list[SignalLine]:
         nodes.setdefault(device.node, []).append(device)
     found: list[SignalLine] = []
     for node, devices in nodes.items():
-        found += _of_gpus(_machine_with(devices))
+        found += _gpu_signals(_machine_with(devices))
         found += _missing(node, devices, table, context)
     return sorted(found, key=lambda item: item[0].t)
 
 
-def _of_gpus(machine: _Machine) -> Iterator[SignalLine]:
+def _gpu_signals(machine: _Machine) -> Iterator[SignalLine]:
     xids: set[tuple[int, float, object]] = set()
     for signal, device, series in machine.convert():
         t, kind, data = signal.t, signal.kind, signal.data
@@ -212,7 +212,7 @@ def _add_port(machine: _Machine, port: Device, peers: list[Device], *, is_cabled
 
 
 def _is_up_at(port: Device, t: float) -> bool | None:
-    """Return whether a port was up at its last scrape up to a time; None: it does not say."""
+    """Return whether a port was up at its last scrape up to a time; None: it is unknown."""
     for measure in ("state", "up", "carrier"):
         if series := port.one(measure):
             return is_up(
@@ -239,7 +239,7 @@ def _modules(port: Device, ports: list[Device]) -> Iterator[SignalLine]:
     """Yield what the port's module reports whenever it changed.
 
     A flag has a series only while it is set, so it is the port's other series, else those of its
-    machine, that say when the latest scrape was.
+    machine, that show when the latest scrape was.
     """
     flags = {flag: series for (measure, flag), series in port.series.items() if measure == "flag"}
     if not flags:
@@ -343,6 +343,6 @@ def _missing(
 
 
 def _complete(there: list[Device]) -> bool:
-    """Return whether the page is one of a whole machine: an excerpt of one GPU's series is not."""
+    """Return whether the scrape covers a whole machine, not just one GPU's series."""
     measures = [frozenset(measure for measure, _ in device.series) for device in there]
     return len(there) > 1 and len(set(measures)) <= 2

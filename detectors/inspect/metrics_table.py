@@ -27,7 +27,7 @@ _POINTS_MAX: Final = 3000
 _USERS_MAX: Final = 200
 _SERIES_MAX: Final = 400_000
 _IP: Final = re.compile(r"[\d.]+|\[?[0-9a-fA-F]*:[0-9a-fA-F:]*\]?|localhost")
-#: The mark of a page's first scrape, if it has one, and the name of its first sample.
+#: The marker of a file's first scrape, if it has one, and the name of its first sample.
 _BEGINNING: Final = re.compile(r"^# t=.*|^[a-zA-Z_:][\w:]*", re.MULTILINE)
 #: Prometheus stamps samples in milliseconds, and OpenMetrics in seconds, which stay below this.
 _SECONDS_MAX: Final = 1e11
@@ -122,7 +122,7 @@ class _Target:
 
 @dataclass(slots=True)
 class Table:
-    """All known series of the pages, by device."""
+    """All known series of the scrapes, by device."""
 
     context: Context
     gpus: dict[tuple[str | None, str | int], Device] = field(default_factory=dict)
@@ -328,14 +328,14 @@ def _may_be_another(device: Device, target: _Target, series: Series, value: floa
 
 
 def read_table(sources: Sequence[Source], context: Context) -> Table:
-    """Read all pages into one table.
+    """Read all scrapes into one table.
 
     Raises:
         InputError: a file has no sample.
     """
     table = Table(context)
     first_stamps: dict[str | None, float] = {}
-    for source, node in zip(sources, _page_nodes(sources), strict=True):
+    for source, node in zip(sources, _scrape_nodes(sources), strict=True):
         table.source = source
         readers: dict[str | None, ExpositionReader] = defaultdict(ExpositionReader)
         understood: set[str | None] = set()
@@ -367,12 +367,12 @@ def read_table(sources: Sequence[Source], context: Context) -> Table:
             raise InputError("holds no sample of a Prometheus page", file=source.name)
     table.scrapes = sorted(set(table.scrapes))
     _join_by_pci(table)
-    _note_page_nodes(table, sources)
+    _note_scrape_nodes(table, sources)
     return table
 
 
-def _page_nodes(sources: Sequence[Source]) -> list[str | None]:
-    """Return a machine for each file: pages of one exporter and one time are of several."""
+def _scrape_nodes(sources: Sequence[Source]) -> list[str | None]:
+    """Return a machine for each file: scrapes of one exporter and one time are of several."""
     beginnings = [_BEGINNING.search(source.head_text) for source in sources]
     firsts = [found and found[0] for found in beginnings]
     counts = Counter(firsts)
@@ -383,7 +383,7 @@ def _page_nodes(sources: Sequence[Source]) -> list[str | None]:
     ]
 
 
-def _note_page_nodes(table: Table, sources: Sequence[Source]) -> None:
+def _note_scrape_nodes(table: Table, sources: Sequence[Source]) -> None:
     for note in table.spellings.notes():
         sources[0].note(note)
     if len(table.renamed) > 1:
@@ -393,7 +393,7 @@ def _note_page_nodes(table: Table, sources: Sequence[Source]) -> None:
         )
     devices = (table.gpus, table.ports, table.pcis, table.hosts)
     nodes = {device.node for of_kind in devices for device in of_kind.values()}
-    named = dict.fromkeys(node for node in _page_nodes(sources) if node and node in nodes)
+    named = dict.fromkeys(node for node in _scrape_nodes(sources) if node and node in nodes)
     if named:
         sources[0].note(
             f"machines are named by their files: {listed(named)}; if these are scrapes of one "

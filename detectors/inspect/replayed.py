@@ -36,7 +36,8 @@ WITNESS: Final = "inspect"
 #: Name of a node that the record does not name, and of a job that may run there.
 UNNAMED_NODE: Final = "(this machine)"
 ASSUMED_JOB: Final = "(a job)"
-#: Stands for devices that carry no data of a job (the management functions of NVLink switches).
+#: Placeholder for devices that carry no data of a job (the management functions of NVLink
+#: switches).
 MANAGEMENT: Final = "(management)"
 #: GPUs of a machine of which nothing else is known.
 GPUS: Final = 8
@@ -64,13 +65,13 @@ class Recording:
 
     Args:
         nodes: the machines' names; None: a machine without a name.
-        context: what the site knows.
+        context: the site's facts.
     """
 
     def __init__(self, nodes: Sequence[str | None], context: Context) -> None:
         self.context = context
         self.nodes = [node or UNNAMED_NODE for node in nodes]
-        # Without actions: one would take the machine out of service, and hide what follows.
+        # Without actions: one would drain the machine, and hide what follows.
         policy = Policy(mode="observe").with_limits(context.reading_limits)
         self._replay = Replay(self._fleet(), policy, CodeBook(context.overrides), hindsight=True)
         self._changes: dict[str, IncidentChange] = {}
@@ -138,7 +139,7 @@ class Recording:
                 self._changes[decision.incident] = decision
 
     def _fleet(self) -> Fleet:
-        """Return the machines as the site knows them, and the job that may run there."""
+        """Return the machines as the site describes them, and the job that may run there."""
         context = self.context
         nodes = []
         slots = []
@@ -172,7 +173,7 @@ class Recording:
         pieces = self._pieces(change)
         behind = [found for piece in pieces if (found := self._lines.get(piece.t))]
         healed = change.event == "resolved"
-        xids = self._marks(change, pieces)
+        xids = self._distinct_xids(change, pieces)
         asked = change.response
         if change.fault == "node.reboot" and asked == "restart" and self.context.job_name is None:
             asked = "page"  # whether a job ran there is not known
@@ -236,7 +237,7 @@ class Recording:
             subject |= Subject(link=most_severe.link, switch=most_severe.switch)
         return subject
 
-    def _marks(self, change: IncidentChange, pieces: list[Evidence]) -> list[XidMark]:
+    def _distinct_xids(self, change: IncidentChange, pieces: list[Evidence]) -> list[XidMark]:
         """Return each code of each device once; only the cause is marked as root."""
         root = change.details.root
         xids = dict[tuple[object, str | None], XidMark]()

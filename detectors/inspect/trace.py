@@ -69,7 +69,7 @@ def _analyze_one(source: Source, context: Context) -> list[Finding]:
 
 
 def known_fleet(fleet: Fleet, context: Context) -> Fleet:
-    """Add to a trace's header what the site knows.
+    """Add the site's facts to a trace's header.
 
     These are bus addresses, UUIDs, leaf switches, IP addresses and limits.
     """
@@ -142,7 +142,7 @@ class _EvidenceLines:
     def show(self, evidence: tuple[Evidence, ...]) -> list[EvidenceLine]:
         """Return the lines behind the evidence, in order.
 
-        Silence and pace have no line; the explanation describes them.
+        Silence and step time have no line; the explanation describes them.
         """
         found = {}
         for piece in evidence:

@@ -13,7 +13,7 @@ import msgspec
 from detectors.ledger.protocol import RowState
 from outrider.incidents import ActionResult, ResultDetail
 
-#: A site may have several schedulers. With these, one says that the subject is another's.
+#: A site may have several schedulers. With these, one reports that the subject is another's.
 _NOT_FOUND: Final = frozenset({"no_such_job", "no_such_node"})
 
 
@@ -44,7 +44,7 @@ def combine_answers(decision_id: str, answers: Sequence[TargetAnswer]) -> Action
 
 
 def _precedence(answer: TargetAnswer) -> tuple[int, str]:
-    """Return what sorts answers: the one that says most about the job or node comes first."""
+    """Return what sorts answers: the most informative one about the job or node comes first."""
     result = answer.detail.result
     tests = (
         result in ("done", "already"),

@@ -336,7 +336,7 @@ class EtcdLedger:
         if len(value) > VALUE_BYTES_MAX:
             value = await self._put_parts(name, value)
         # A call that timed out is repeated at another member, and both may arrive. The second must
-        # not move the entry to a later place in the log.
+        # not move the entry to a later position in the log.
         won, revision = await self._etcd.transact(
             [is_absent(key), *(compare or ())], [put(key, value)]
         )

@@ -20,8 +20,8 @@ from outrider.protocol.wire import UNREADABLE, JsonObject
 CALL_SECONDS = 3.0
 #: etcd refuses requests above 1.5 MiB; base64 adds a third.
 VALUE_BYTES_MAX = 1 << 20
-#: Parts of etcd's answers to a token that it does not know any more, to one from before a change of
-#: its users, and to none.
+#: Parts of etcd's answers to a token that it does not accept any more, to one from before a change
+#: of its users, and to none.
 LOGIN_NEEDED = ("invalid auth token", "revision of auth store is old", "user name is empty")
 #: A watch without any change for this long may be at a member that hangs or is cut off, seconds.
 #: Witnesses write several times a second.

@@ -417,7 +417,7 @@ class Follower:
         self._broken_since: float | None = None
         self._parts: dict[str, bytes] = {}
         self._seals = seals
-        #: The newest write that was applied: an etcd that does not know it is another one.
+        #: The newest write that was applied: an etcd that does not have it is another one.
         self._newest: Pair | None = None
         #: Why this process has to start again; empty: it need not.
         self._outdated = ""

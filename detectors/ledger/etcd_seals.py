@@ -24,14 +24,14 @@ class Seals:
         self._keys = keys
 
     def seal(self, key: str, value: bytes, revision: int) -> bytes:
-        """Return what to store under `key`. `revision`: the newest that the writer knows."""
+        """Return what to store under `key`. `revision`: the newest that the writer has seen."""
         if not self._keys:
             return value
         signed = revision.to_bytes(REVISION_BYTES, "big") + value
         return signed + _tag(self._keys[0], key, signed)
 
     def unseal(self, key: str, stored: bytes, revision: int) -> bytes | None:
-        """Return the value that was stored in `revision`; None: it is forged or replayed."""
+        """Return the value that was stored in `revision`; None: it is forged or a stale copy."""
         if not self._keys:
             return stored
         signed = stored[:-TAG_BYTES]

@@ -51,11 +51,12 @@ class IncidentRecord(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tr
         notice: decision id of the page that operators got.
         waits: actions that wait for approval.
         restarts: job -> the attempt that its restart ends.
-        standstills: job that stands -> since when, why, and what helps.
-        stood: `reason_code` of the standstill of which operators were notified last.
-        out_of_service: nodes that it has taken out, until their release. Its alert lasts as long.
+        standstills: job that is down -> since when, why, and what helps.
+        stood: `reason_code` of the outage of which operators were notified last.
+        out_of_service: nodes that it has removed from service, until their release. Its alert lasts
+            as long.
         detection, recovery: seconds by part.
-        acknowledged, approved, false_alarm: who said so.
+        acknowledged, approved, false_alarm: who did so.
     """
 
     t: float
@@ -226,11 +227,11 @@ class RecoveryMarks:
 
     def __init__(self) -> None:
         self._incidents_of_job: dict[str, list[str]] = {}
-        self._marks: dict[tuple[str, str], float] = {}
+        self._times: dict[tuple[str, str], float] = {}
 
     def __bool__(self) -> bool:
         """Return whether there is a time to write."""
-        return bool(self._marks)
+        return bool(self._times)
 
     def watch(self, records: dict[str, IncidentRecord]) -> None:
         """Find the jobs that are being restarted."""
@@ -246,12 +247,12 @@ class RecoveryMarks:
             return
         for incident in self._incidents_of_job.get(signal.job, ()):
             if (name := recovery_mark(records[incident], signal)) is not None:
-                self._marks.setdefault((incident, name), signal.t)
+                self._times.setdefault((incident, name), signal.t)
                 if name == "restored":
-                    self._marks[incident, name] = signal.t
+                    self._times[incident, name] = signal.t
 
     def pop_all(self) -> dict[tuple[str, str], float]:
         """Return (incident, name) -> time, and forget them."""
-        marks = self._marks
-        self._marks = {}
+        marks = self._times
+        self._times = {}
         return marks

@@ -117,7 +117,7 @@ class OutboxRow(msgspec.Struct, frozen=True, kw_only=True):
         target: name of a target; empty: all targets to which this `type` is routed.
         after: decision ids that must be done, dead or past their deadline first.
         next_try, deadline: monotonic seconds on the clock of the process that reads.
-        reported: the council knows the outcome.
+        reported: the council has the outcome.
     """
 
     id: str
@@ -249,7 +249,7 @@ class StoredIncident(msgspec.Struct, frozen=True, kw_only=True):
     """One incident as the ledger has it.
 
     Attributes:
-        json: the whole record, with the fields that only another version of Outrider knows: for
+        json: the whole record, with the fields that only another version of Outrider defines: for
             answers that pass it on.
     """
 

@@ -156,7 +156,7 @@ class JobStatus(msgspec.Struct, frozen=True, kw_only=True):
         state: `running`, `standing`, `restarting`, `ended`, `failed`, `queued`, `suspended` or
             `unknown`.
         condition: its state as its controller derives it; absent: it simply trains.
-        standstill: since when it stands, why, and what helps; absent: it does not.
+        standstill: since when it is down, why, and what helps; absent: it is not.
         began: when its run was first seen, seconds since 1970.
         goodput: share of its GPU time since then that was training; None: it reports no steps.
         saving: what saving costs it, and what a fault would; absent: its ranks do not report that.
@@ -176,7 +176,7 @@ class JobStatus(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Training(msgspec.Struct, frozen=True, kw_only=True):
-    """Whether training runs: jobs and their GPUs. `idle`: in jobs that stand or restart."""
+    """Whether training runs: jobs and their GPUs. `idle`: in jobs that are down or restart."""
 
     jobs_running: int = 0
     jobs_idle: int = 0
@@ -211,7 +211,7 @@ class JobLine(msgspec.Struct, frozen=True, kw_only=True):
         loss: may be text: "NaN", "Infinity".
         step_s: duration of the last reported step; `wall`: when it was reported, since 1970.
         phase: of a job that does not run, its state as in `JobStatus`; it has no `step_s` then.
-        standing: since when it stands, why, and what helps, as text; None: it does not.
+        standing: since when it is down, why, and what helps, as text; None: it is not.
         condition: the same of a job that is not down, and does not simply train.
         state, began, goodput, saving: as in `JobStatus`.
     """
@@ -250,7 +250,7 @@ class PauseView(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class StatusView(msgspec.Struct, frozen=True, kw_only=True):
-    """The answer of `/v1/status`. `coverage` None: the witness is older, and does not know it."""
+    """The answer of `/v1/status`. `coverage` None: the witness is older, and does not report it."""
 
     site: str = ""
     mode: str = ""
@@ -349,7 +349,7 @@ class _Recovery(msgspec.Struct):
     safety: _Safety = msgspec.field(default_factory=_Safety)
 
 
-class _StandingJob(msgspec.Struct):
+class _JobOutage(msgspec.Struct):
     shown: Standstill | None = None
     quiet_until: float = 0.0
 
@@ -367,7 +367,7 @@ class CouncilView(msgspec.Struct):
     """The fields of the leader's state that status and console show."""
 
     recovery: _Recovery = msgspec.field(default_factory=_Recovery)
-    standstills: dict[str, _StandingJob] = {}
+    standstills: dict[str, _JobOutage] = {}
     conditions: dict[str, JobCondition] = {}
     node_checks: dict[str, NodeCheck] = {}
     version: int = 1
@@ -383,7 +383,7 @@ class CouncilView(msgspec.Struct):
         return condition is None or condition.state is Lifecycle.TRAINING
 
     def standing(self, now: float, wall: float) -> dict[str, Standstill]:
-        """Return the jobs that stand. `now`: the ledger's clock; `wall`: seconds since 1970."""
+        """Return the jobs that are down. `now`: the ledger's clock; `wall`: seconds since 1970."""
         return {
             job: shifted(outage.shown, wall - now)
             for job, outage in self.standstills.items()

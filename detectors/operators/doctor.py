@@ -118,7 +118,7 @@ class CheckedNode:
     """What is checked: the configuration, and this node's entry in it.
 
     Attributes:
-        name: of the node that this machine is said to be; None: it is no node.
+        name: of the node that this machine is configured as; None: it is no node.
         node: None if the configuration has no such node.
     """
 

@@ -30,7 +30,7 @@ def request_restart(
     sleep: Callable[[float], None] = time.sleep,
     without: str = "",
 ) -> str:
-    """Restart a job, and return a line that says so. `without`: a node that its ranks leave.
+    """Restart a job, and return a line that confirms it. `without`: a node that its ranks leave.
 
     Raises:
         OutriderError: the restart was refused, or no one has carried it out.

@@ -53,7 +53,7 @@ POD_STARTS_MAX = 4
 #: How often a witness is asked whether it answers, and how long that may take, seconds.
 POLL_SECONDS = 0.1
 ANSWER_SECONDS = 1.0
-#: How often it is said that witnesses do not answer yet, seconds.
+#: How often it is logged that witnesses do not answer yet, seconds.
 STARTING_SECONDS = 20.0
 #: A child that ends so at its start is not started again. Whoever runs `up` is there to see that
 #: the agent's port is taken; a service manager would try again.
@@ -207,7 +207,7 @@ class ServiceChildren:
             await self._end_children()
 
     async def _report_slow_start(self, starts: list[asyncio.Task[None]]) -> None:
-        """Say now and then that witnesses are awaited, so that a slow start is not a silent one."""
+        """Log periodically that witnesses are awaited, so that a slow start is not a silent one."""
         while starts and (waiting := (await asyncio.wait(starts, timeout=STARTING_SECONDS))[1]):
             log = f"; log: {self._log}" if self._log else ""
             load = f"load {os.getloadavg()[0]:.0f} on {os.cpu_count()} cores"
@@ -244,7 +244,7 @@ class ServiceChildren:
         while True:
             started_t = time.monotonic()
             with contextlib.ExitStack() as files:
-                # The demo says what it breaks, which belongs on the terminal.
+                # The demo prints what it breaks, which belongs on the terminal.
                 log = None
                 if self._log is not None and name != DEMO:
                     log = files.enter_context(self._log.open("ab"))

@@ -11,7 +11,7 @@ import msgspec
 from outrider.parsers.exposition import known_value
 
 T = TypeVar("T")
-#: Unix time, and the value; None: the exporter does not know it.
+#: Unix time, and the value; None: the exporter has no value.
 Point = tuple[float, float | None]
 
 

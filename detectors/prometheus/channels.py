@@ -32,7 +32,7 @@ class Form(Enum):
     BOOT = auto()
     CONDITION = auto()
     SENSOR = auto()
-    #: These say what a device or machine is, and become no signals.
+    #: These describe a device or machine, and become no signals.
     PORT_PROPERTY = auto()
     NAME = auto()
 
@@ -138,7 +138,7 @@ def channel_of(name: str, labels: dict[str, str]) -> Channel | None:
 
 
 def is_for_pages_only(name: str) -> bool:
-    """Return whether `inspect` judges a metric on a saved page, but not over time."""
+    """Return whether `inspect` judges a metric on a saved scrape, but not over time."""
     gpu = dcgm.gpu_measure(name, {})
     is_field = gpu is not None and gpu[0] == "field"
     return is_field or ports.pci_measure(name) is not None or name == "outrider_module_flag"

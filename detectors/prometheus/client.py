@@ -35,7 +35,7 @@ RETRY_AFTER_SECONDS_MAX: Final = 60.0
 WARNINGS_MAX: Final = 10
 
 #: `refused`: no request will work. `too_large`: a smaller one may. A later one may if the store is
-#: `away`, or says that it is `busy`.
+#: `away`, or reports that it is `busy`.
 Trouble = Literal["refused", "too_large", "away", "busy"]
 
 
@@ -54,7 +54,7 @@ class Store:
     Attributes:
         name: its address without a login.
         pauses_seconds: the pauses between the tries of one request; empty: one try.
-        warnings: what it said about incomplete answers.
+        warnings: what it reported about incomplete answers.
         partial_answers: how many of those it has given.
 
     Raises:

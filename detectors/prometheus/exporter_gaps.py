@@ -23,7 +23,7 @@ NEVER_SEEN: Final = ("lost nodes", "boots", "kernel messages", "jobs and their h
 HOLE_SECONDS: Final = 240.0
 HOLE_SCRAPES: Final = 3
 #: Measure -> what cannot be seen without it. dcgm-exporter's default leaves out most of these.
-_SIGHTS: Final = (
+_MEASURE_PURPOSES: Final = (
     (("xid_last", "xid_count"), "Xids"),
     (("ecc_uncorrected", "ecc_uncorrected_life"), "ECC errors"),
     (("remap_failed",), "row remaps"),
@@ -36,12 +36,18 @@ _SIGHTS: Final = (
 
 def seen_faults(measures: Collection[str]) -> list[str]:
     """Return the kinds of hardware faults that these measures show."""
-    return [what for needed, what in _SIGHTS if any(measure in measures for measure in needed)]
+    return [
+        what for needed, what in _MEASURE_PURPOSES if any(measure in measures for measure in needed)
+    ]
 
 
 def unseen_faults(measures: Collection[str]) -> list[str]:
     """Return the kinds of hardware faults of which these measures show nothing."""
-    return [what for needed, what in _SIGHTS if not any(measure in measures for measure in needed)]
+    return [
+        what
+        for needed, what in _MEASURE_PURPOSES
+        if not any(measure in measures for measure in needed)
+    ]
 
 
 def exporter_gaps(kinds: Collection[str]) -> tuple[Gap, ...]:

@@ -17,7 +17,7 @@ MISSING_SECONDS: Final = 60.0
 
 
 class GpuCount(NamedTuple):
-    """A changed number of GPUs with series. `lost`: the absent ones, if they can be told."""
+    """A changed number of GPUs with series. `lost`: the absent ones, if they can be identified."""
 
     present: int
     expected: int
@@ -37,7 +37,7 @@ class GpuPresence:
         self._in_fleet = expected
         self._newest_t = -math.inf
         self._seen_t: dict[GpuLabels, float] = {}
-        #: The GPUs of the present round and of the one before, by their places.
+        #: The GPUs of the present round and of the one before, by their identities.
         self._round: dict[object, GpuLabels] = {}
         self._previous: dict[object, GpuLabels] = {}
         #: When the latest rounds began, as far back as is needed to call a GPU absent.
@@ -71,7 +71,7 @@ class GpuPresence:
         if t <= self._newest_t:
             return None  # these samples came late: the others of that time were counted before
         self._newest_t = t
-        by_identity = {_place(gpu): gpu for gpu in gpus}
+        by_identity = {_gpu_identity(gpu): gpu for gpu in gpus}
         if not self._round or not by_identity.keys().isdisjoint(self._round):
             self._previous = self._round
             self._round = {}
@@ -98,7 +98,7 @@ class GpuPresence:
 
     def _shortfall(self, since: float) -> GpuCount | None:
         """Return the GPUs with a sample since a time, if they are fewer than was reported."""
-        recent = {_place(gpu): gpu for gpu, t in self._seen_t.items() if t >= since}
+        recent = {_gpu_identity(gpu): gpu for gpu, t in self._seen_t.items() if t >= since}
         present = len(recent)
         # None of the GPUs is left, and others are there: another machine has the name now.
         if {gpu.uuid for gpu in self._complete}.isdisjoint(gpu.uuid for gpu in recent.values()):
@@ -112,6 +112,6 @@ class GpuPresence:
         return GpuCount(present, self._expected, lost if is_known else [], since)
 
 
-def _place(gpu: GpuLabels) -> object:
+def _gpu_identity(gpu: GpuLabels) -> object:
     """Return what a GPU keeps when its labels change, or MIG gives it several series."""
     return gpu if gpu.gpu is None else gpu.gpu

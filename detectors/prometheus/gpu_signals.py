@@ -27,7 +27,7 @@ from outrider.parsers.dcgm import GpuLabels
 from outrider.signals import STORE, Signal, SignalData
 
 SOURCE: Final = STORE
-#: Gauges that say most about a GPU that is held back, for evidence.
+#: Gauges that best describe a throttled GPU, for evidence.
 _QUOTED: Final = ("throttle", "sm_mhz", "temp_c")
 #: Gauges that tell a slow GPU from one that is hot, or at its power limit under another load.
 _EXPLAIN_CLOCK: Final = frozenset({"throttle", "temp_c", "power_w"})
@@ -191,7 +191,7 @@ class GpuSignals:
 
         The gauge keeps its code for ever. Neither has a series until the exporter has seen an Xid,
         so scrapes of the GPU without one count as 0. An event that rests on that alone may be an
-        old one whose series was hidden, and says so.
+        old one whose series was hidden, and notes that.
 
         Args:
             times: the GPU's scrapes in answers that were not partial.

@@ -23,13 +23,13 @@ NODE_LABELS: Final = (
 #: Those that an exporter sets to its own host name, which in a container is not the machine's.
 EXPORTER_LABELS: Final = frozenset({"hostname", "host"})
 UUID_LABELS: Final = ("uuid", "gpu_uuid")
-#: Labels that name the workload on a GPU: with each job its series begin anew.
+#: Labels that name the workload on a GPU: with each job its series start from scratch.
 WORKLOAD_LABELS: Final = (
     *("pod", "namespace", "container", "pod_uid", "hpc_job"),
     *("exported_pod", "exported_namespace", "exported_container"),
 )
-#: The spellings of dcgm-exporter, which the parsers of pages know.
-_USUAL: Final = {"hostname": "Hostname", "uuid": "UUID", "gpu_i_id": "GPU_I_ID"}
+#: The spellings of dcgm-exporter, which the scrape parsers expect.
+_DCGM_SPELLINGS: Final = {"hostname": "Hostname", "uuid": "UUID", "gpu_i_id": "GPU_I_ID"}
 _LABEL_NAME: Final = re.compile(r"[a-zA-Z_]\w*", re.ASCII)
 
 
@@ -51,7 +51,7 @@ def matchers(labels: Iterable[tuple[str, str]]) -> list[str]:
 
 
 def normalized(labels: Mapping[str, str]) -> dict[str, str]:
-    """Return a series' labels and metric name in the spelling that the parsers know."""
+    """Return a series' labels and metric name in the spelling that the parsers expect."""
     found = {_usual(name): value for name, value in labels.items()}
     found["__name__"] = canonical_name(found.get("__name__", ""))
     return found
@@ -59,7 +59,7 @@ def normalized(labels: Mapping[str, str]) -> dict[str, str]:
 
 @lru_cache(maxsize=4096)
 def _usual(label: str) -> str:
-    return _USUAL.get(label.lower(), label.lower())
+    return _DCGM_SPELLINGS.get(label.lower(), label.lower())
 
 
 def label_value(labels: Mapping[str, str], *names: str) -> str:
@@ -75,7 +75,7 @@ def _is_of_target(label: str, node_label: str) -> bool:
 
 
 class Target(NamedTuple):
-    """The labels that say where a series comes from, as the store spells them."""
+    """The labels that identify a series' source, as the store spells them."""
 
     labels: tuple[tuple[str, str], ...]
 

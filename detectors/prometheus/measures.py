@@ -38,7 +38,7 @@ GPU_STATE: Final = (
     "sm_mhz_max",
     "recovery_action",
 )
-#: Measure of a counter -> kind of signal, key in `data`, and what else the signal says.
+#: Measure of a counter -> kind of signal, key in `data`, and what else the signal contains.
 GPU_COUNTERS: Final[dict[str, tuple[str, str, dict[str, str]]]] = {
     "ecc_corrected": ("ecc", "corrected", {"scope": "volatile"}),
     "ecc_uncorrected": ("ecc", "uncorrected", {"scope": "volatile"}),

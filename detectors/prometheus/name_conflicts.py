@@ -19,7 +19,7 @@ TURN_SECONDS: Final = 600.0
 #: A range query repeats the last sample of a series for so long, beside those of its successor.
 LOOKBACK_SECONDS: Final = 300.0
 #: Labels that differ between machines, but cannot select a group of them.
-_OF_ONE_MACHINE: Final = frozenset({"__name__", "instance", "pod", "pci_bus_id", *UUID_LABELS})
+_PER_MACHINE_LABELS: Final = frozenset({"__name__", "instance", "pod", "pci_bus_id", *UUID_LABELS})
 
 
 def is_interleaved(samples: Sequence[tuple[float, Hashable]], seconds_min: float = 0.0) -> bool:
@@ -62,7 +62,7 @@ def name_conflict(piece: Iterable[Series], *, is_raw: bool = True) -> str:
 
 
 def _identities(series: Series) -> Iterator[tuple[Hashable, Hashable]]:
-    """Yield the places that a series speaks of, each with what it says is there."""
+    """Yield the slots that a series describes, each with the identity it reports there."""
     labels = {name.lower(): value.lower() for name, value in series.metric.items()}
     name = labels.get("__name__", "")
     uuid = next(filter(None, map(labels.get, UUID_LABELS)), "")
@@ -99,7 +99,7 @@ def _explained(groups: list[list[Series]]) -> str:
     first, second = ({pair for series in own for pair in series.metric.items()} for own in groups)
     differing = {name for name, _ in first ^ second} - {name for name, _ in first & second}
     scopes = sorted(
-        (name for name in differing if name.lower() not in _OF_ONE_MACHINE),
+        (name for name in differing if name.lower() not in _PER_MACHINE_LABELS),
         key=lambda name: ("cluster" not in name.lower(), name.lower() == "nodename", name),
     )
     text = "several machines have this name or address"

@@ -94,7 +94,7 @@ class NodeNames:
     """Gives all exporters of one machine one name, that of the site's fleet if it is there.
 
     Args:
-        node_label: the label that names the nodes, whatever the other evidence says.
+        node_label: the label that names the nodes, regardless of other evidence.
     """
 
     def __init__(self, fleet: Iterable[Node] = (), node_label: str = "") -> None:
@@ -185,7 +185,7 @@ class _Resolution:
 
     Attributes:
         evidence: node -> what has named it.
-        doubts: what must be said about the labels of some nodes -> those nodes.
+        doubts: a warning about the labels of some nodes -> those nodes.
         named_after_exporter: nodes whose name is probably that of a pod or container.
     """
 
@@ -289,8 +289,8 @@ class _Resolution:
         for group in _with_same_gpus(sources):
             taken |= self._one_name(group, best)
         for source in sorted(sources, key=taken.__getitem__):
-            node = self._take(source, taken[source])
-            if self._spelled(best[source].name) != node and not best[source].is_missing:
+            node = self._assign_name(source, taken[source])
+            if self._canonical_name(best[source].name) != node and not best[source].is_missing:
                 conflict = "the same GPU UUIDs have several names, and count as one machine"
                 self.doubts[conflict].add(node)
         self._note_exporters_names(taken)
@@ -308,7 +308,8 @@ class _Resolution:
             f"the label {label.lower()}"
             for source in taken
             for label, name in source.claims()
-            if label.lower() in EXPORTER_LABELS and self._spelled(name) != self._nodes[source]
+            if label.lower() in EXPORTER_LABELS
+            and self._canonical_name(name) != self._nodes[source]
         }
         self.named_after_exporter = {
             self._nodes[source]
@@ -333,7 +334,7 @@ class _Resolution:
         )
         if not are_several:
             return dict.fromkeys(group, min(best[source] for source in group))
-        if len(nodes := {self._spelled(best[source].name) for source in group}) > 1:
+        if len(nodes := {self._canonical_name(best[source].name) for source in group}) > 1:
             self.doubts["the same GPU UUIDs are seen on several of these nodes"] |= nodes
         return {source: best[source] for source in group}
 
@@ -343,7 +344,7 @@ class _Resolution:
         for name in names:
             alias = None if name.is_shared else self._alias_spellings.find(name.name.lower())
             if alias is not None:
-                return self._take(source, name._replace(name=self._aliases[alias]))
+                return self._assign_name(source, name._replace(name=self._aliases[alias]))
             if not name.is_unconfirmed and name.evidence != "the label nodename":
                 break
         best = names[0]
@@ -356,18 +357,18 @@ class _Resolution:
         is_stable = not best.is_missing and not best.is_shared and not best.is_generated
         is_of_gpus = any(other.has_gpus for other in others)
         if len(near) != 1 or is_own or (is_stable and (has_successors or not is_of_gpus)):
-            return self._take(source, best)
-        node = self._take(source, best._replace(name=near.pop()))
-        is_other = source.nodename and self._spelled(source.nodename) != node
+            return self._assign_name(source, best)
+        node = self._assign_name(source, best._replace(name=near.pop()))
+        is_other = source.nodename and self._canonical_name(source.nodename) != node
         if is_other and not self._is_shared("nodename", source.nodename):
             self.doubts["its nodename is another, and the address decided"].add(node)
         return node
 
-    def _spelled(self, name: str) -> str:
+    def _canonical_name(self, name: str) -> str:
         return self._spellings.find(name) or name
 
-    def _take(self, source: _Source, name: _Name) -> str:
-        node = self._nodes[source] = self._spelled(name.name)
+    def _assign_name(self, source: _Source, name: _Name) -> str:
+        node = self._nodes[source] = self._canonical_name(name.name)
         self._spellings.add(node)
         self.evidence.setdefault(node, name.evidence)
         for label, claimed in source.claims():

@@ -38,7 +38,7 @@ BOOTS_MAX: Final = 16
 SAME_CHANGE_SECONDS: Final = 30.0
 #: File systems that cannot be written, for exporters without `node_filesystem_readonly`.
 _IMAGE_TYPES: Final = frozenset({"erofs", "cramfs", "romfs", "udf"})
-_OF_SPACE: Final = frozenset({"disk_free", "disk_free_ratio", "inodes_free"})
+_DISK_SPACE_MEASURES: Final = frozenset({"disk_free", "disk_free_ratio", "inodes_free"})
 _FULL: Final = {"operation": "space", "ok": False, "error": "ENOSPC"}
 
 
@@ -64,7 +64,7 @@ class NodeSignals:
     """Follows the series of one node.
 
     Attributes:
-        site: what the site's fleet says of it; None: nothing.
+        site: its entry in the site's fleet; None: nothing.
         is_excerpt: the samples are a few scrapes that a person has saved, however far apart.
         samples: number of samples that were taken in.
         scrapes: exporter -> the times of its samples in the last piece.
@@ -228,7 +228,7 @@ class NodeSignals:
             for device in interfaces
             if not self._is_port(device, properties.get(device, {}), states.get(device, {}), rdma)
         }
-        # States before counters: the rules then know that both report the same drop of a link.
+        # States before counters: the rules then see that both report the same drop of a link.
         found = [
             reading
             for device, own in states.items()
@@ -304,7 +304,7 @@ class NodeSignals:
     def _links(self, device: tuple[str, ...], tracks: dict[str, Track]) -> Iterator[Reading]:
         """Yield each change of a port's state or rate.
 
-        One that was never up has no cable, unless the fleet says that it has.
+        One that was never up has no cable, unless the fleet states that it has.
         """
         state = tracks.get("state") or tracks.get("up") or tracks.get("carrier")
         if state is None and self.is_excerpt:
@@ -389,7 +389,9 @@ class NodeSignals:
             was_writable = not is_partial
         for measure, track in tracks.items():
             channel = track.channel
-            if measure in _OF_SPACE and (not was_writable or channel.device in self._images):
+            if measure in _DISK_SPACE_MEASURES and (
+                not was_writable or channel.device in self._images
+            ):
                 continue
             (mount,) = channel.device
             size = tracks.get({"disk_free": "disk_size", "inodes_free": "inodes"}.get(measure, ""))
@@ -479,7 +481,7 @@ def _is_slow_scrape(track: Track, seconds: float) -> bool:
 
 
 def is_up(measure: str, value: float | None) -> bool | None:
-    """Return whether a state means up; None: it does not say, or the port is on its way up."""
+    """Return whether a state means up; None: it is unknown, or the port is on its way up."""
     if measure == "rate_bytes":
         return True
     if value is None or measure != "state":

@@ -34,7 +34,8 @@ class SampleReader:
         span = f"[{math.ceil(end - start)}s]"
         names = sorted({metric.name for metric in metrics})
         selectors = [
-            [*device_matchers(labels), *target_matchers] for target_matchers in _places(targets)
+            [*device_matchers(labels), *target_matchers]
+            for target_matchers in _target_matchers(targets)
         ]
         if self._takes_patterns is not False:
             pattern = f"__name__=~{one_of(names)}"
@@ -64,7 +65,7 @@ class SampleReader:
         ]
 
 
-def _places(targets: Iterable[Target]) -> Iterator[list[str]]:
+def _target_matchers(targets: Iterable[Target]) -> Iterator[list[str]]:
     """Yield matchers that select the targets, one list for those that have the same labels."""
     alike: dict[tuple[str, ...], list[Target]] = defaultdict(list)
     for target in targets:

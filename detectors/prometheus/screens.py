@@ -198,7 +198,7 @@ class _Queries:
         chosen += device_matchers(labels) if has_devices else []
         return labels.selector(metric.name, [*chosen, *self._among])
 
-    def _beside(self, metric: Metric, measure: str) -> list[Metric]:
+    def _sibling_metrics(self, metric: Metric, measure: str) -> list[Metric]:
         """Return the metrics of another measure from the same exporter."""
         return [
             other
@@ -230,7 +230,7 @@ class _Queries:
         by, selector, measure = self._by, self._select(metric), metric.channel.measure
         utils = [
             (self._select(util), gpu_health.BUSY / util.channel.factor)
-            for util in self._beside(metric, "util")
+            for util in self._sibling_metrics(metric, "util")
         ]
         if not utils:
             return None
@@ -266,7 +266,9 @@ class _Queries:
         if measure == "disk_free_ratio":
             return screen(f"sum {by} (min_over_time({span}) < bool {FULL_SHARE})")
         if measure in ("disk_free", "inodes_free"):
-            sizes = self._beside(metric, "disk_size" if measure == "disk_free" else "inodes")
+            sizes = self._sibling_metrics(
+                metric, "disk_size" if measure == "disk_free" else "inodes"
+            )
             total = " or ".join(f"max_over_time({self._select(x)}[{seconds}s])" for x in sizes)
             full = f"sum {by} (min_over_time({span}) < bool {FULL_SHARE} * ({total}))"
             return screen(full) if sizes else None

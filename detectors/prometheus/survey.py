@@ -18,7 +18,7 @@ from detectors.prometheus.node_names import UNAME, NodeNames
 from detectors.prometheus.screens import Metric, presence_metrics
 from outrider.parsers.dcgm import canonical_name
 
-#: Metric -> the label that says what it measures.
+#: Metric -> the label that identifies what it measures.
 _MEASURE_LABELS: Final = {
     "outrider_gpu_ecc_errors_total": "kind",
     "outrider_gpu_ecc_errors_lifetime_total": "kind",

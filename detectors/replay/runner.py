@@ -106,7 +106,7 @@ class AutomaticSignals:
         to = frozenset(signal.to) if signal.to is not None else self._everyone
         heartbeats = signal.data.get("heartbeats", True)
         until = INFINITY if signal.value is None else now + float(signal.value)
-        # If only the path to some witnesses is broken, the node and its job go on.
+        # If only the path to some witnesses is broken, the node and its job continue.
         steps = signal.data.get("steps", True) and to == self._everyone
         silent_to = to if heartbeats else frozenset()
         pause = NodePause(signal.node, until, silent_to, steps, signal.data.get("kernel"))
@@ -258,7 +258,7 @@ class Replay:
         fleet: the trace's header.
         policy: the policy to apply.
         codes: the catalogue's codes with the site's overrides.
-        hindsight: the signals come from a finished log or page, not from a recording of what
+        hindsight: the signals come from a finished log or scrape, not from a recording of what
             witnesses received; see `Engine`.
         thresholds: those of the engines, in place of those that `hindsight` chooses.
     """

@@ -91,7 +91,7 @@ def read_header(line: bytes, file: str, number: int = 1, note: Note = quiet) -> 
     try:
         header = _HEADER.decode(line)
     except UNREADABLE as error:
-        raise _mistake(error, file, number) from None
+        raise _convert_error(error, file, number) from None
     check_header(header, file, number)
     unknown = UnknownKeys(file, note)
     unknown.report(unknown_keys(raw, _HEADER_SHAPE), number)
@@ -101,7 +101,7 @@ def read_header(line: bytes, file: str, number: int = 1, note: Note = quiet) -> 
 def _name_ends(links: Any) -> Any:
     """Return cables with their ends as `from` and `to`, without those that do not name two."""
     if not isinstance(links, list) or not all(isinstance(link, dict) for link in links):
-        return links  # the decoder says what is wrong
+        return links  # the decoder reports what is wrong
     return [cable for link in links if (cable := name_cable_ends(link)) is not None]
 
 
@@ -297,12 +297,12 @@ def _read_leniently(line: bytes, file: str, number: int, unread: UnknownKeys) ->
             {key: value for key, value in raw.items() if key in _KEYS}, TraceSignal
         )
     except UNREADABLE as problem:
-        raise _mistake(problem, file, number) from None
+        raise _convert_error(problem, file, number) from None
     unread.report(unknown_keys(raw, _SIGNAL_SHAPE), number)
     return signal
 
 
-def _mistake(error: Exception, file: str, line: int) -> InputError:
+def _convert_error(error: Exception, file: str, line: int) -> InputError:
     """Convert an error of msgspec, with its key if it names one."""
     text = TOO_DEEP if isinstance(error, RecursionError) else str(error)
     if match := _PATH.search(text):
@@ -348,6 +348,6 @@ def _check_slots(signal: TraceSignal, nodes: set[str], file: str, line: int) -> 
             or not isinstance(slot[1], int)
         ):
             raise InputError("must be [node, gpu]", file=file, line=line, key=key)
-        # A witness may hear of a job before it knows all of its nodes.
+        # A witness may hear of a job before it has all of its nodes.
         if slot[0] not in nodes and signal.to is None:
             raise InputError(f"unknown node {slot[0]!r}", file=file, line=line, key=key)

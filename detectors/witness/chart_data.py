@@ -50,8 +50,8 @@ class RankWork:
         self._size = 0
 
     def add(self, rank: int, size: int, step: int, wall: float, data: SignalData) -> None:
-        """Add a step of one of `size` ranks, if it says how long the rank worked or waited."""
-        seconds = _own_work(data)
+        """Add a step of one of `size` ranks, if it reports how long the rank worked or waited."""
+        seconds = _compute_seconds(data)
         if seconds is None or not 0 <= rank < size:
             return
         if size != self._size:
@@ -94,7 +94,7 @@ class RankWork:
                 last.ranks[row] = rank
 
 
-def _own_work(data: SignalData) -> float | None:
+def _compute_seconds(data: SignalData) -> float | None:
     if (compute := finite(data.get("compute_s"))) is not None:
         return compute + (finite(data.get("data_s")) or 0.0)
     if (wait := finite(data.get("wait_s"))) is not None and (step := finite(data.get("step_s"))):

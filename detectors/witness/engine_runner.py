@@ -194,7 +194,7 @@ class EngineRunner:
         return await answers.get()
 
     def recall(self, controls: list[Control]) -> None:
-        """Take over what the process before this one knew. `controls`: those of the ledger.
+        """Take over the state of the previous process. `controls`: those of the ledger.
 
         Jobs that the ledger lacks, because it was lost or restored, are written to it again.
         """
@@ -248,7 +248,7 @@ class EngineRunner:
                 self._add_decisions(decisions, now, of_signal=True)
 
     def observe_ranks(self, summary: Signal) -> NodeRanks | None:
-        """Handle a summary of a restart whose ranks all say the same, and return them.
+        """Handle a summary of a restart whose ranks all report the same, and return them.
 
         Returns:
             None if the signal of each rank must be observed.
@@ -488,7 +488,7 @@ class EngineRunner:
             orders, self._orders = self._orders, []
             jobs, self._new_jobs = self._new_jobs, {}
             try:
-                # Jobs first: the leader must know a job before it reads a vote that concerns it.
+                # Jobs first: the leader must have a job before it reads a vote that concerns it.
                 for name, signal in jobs.items():
                     with self.surviving("job"):
                         await self._ledger.put_control(
@@ -571,7 +571,7 @@ def urgency(vote: Vote | WitnessView) -> int:
 
 
 def _description(job: Signal) -> tuple[object, ...]:
-    """Return what a `job` signal says, without when it was made."""
+    """Return the content of a `job` signal, without when it was made."""
     return job.value, job.source, {**job.data, "observed_s": None}
 
 

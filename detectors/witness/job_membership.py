@@ -99,7 +99,7 @@ class _Membership:
 
     @property
     def is_complete(self) -> bool:
-        """Whether the place of every rank is known."""
+        """Whether the placement of every rank is known."""
         return len(self.places) == self.world
 
     @property
@@ -267,8 +267,8 @@ def _members(raw: Any) -> dict[int, int]:
 class LauncherPrecedence:
     """Prefers the description of a launcher or the configuration to reports of nodes.
 
-    A launcher also knows groups and limits, nodes only know where ranks are. So reports of nodes
-    count only for attempts after the newest one that a launcher described.
+    A launcher also reports groups and limits, nodes only report where ranks are. So reports of
+    nodes count only for attempts after the newest one that a launcher described.
 
     Args:
         jobs: those of the configuration.

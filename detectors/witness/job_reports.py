@@ -19,14 +19,14 @@ _Key = TypeVar("_Key")
 
 
 class JobReport(Struct, frozen=True):
-    """What a node said last of a job.
+    """What a node reported last of a job.
 
     Attributes:
         start: submission and attempt.
         ranks: those that it has.
-        nodes: where it says that ranks run; empty: it knows its own ranks only.
+        nodes: where it reports that ranks run; empty: it reports only its own ranks.
         attempt: with the restarts that the node counted within `start`.
-        world: number of all ranks, if it knows its own only; else 0.
+        world: number of all ranks, if it reports only its own; else 0.
         user: who runs the ranks; 0: root, or unknown.
         named_before: `nodes` of its launcher's report of this start, if this one is of its ranks.
     """
@@ -42,10 +42,10 @@ class JobReport(Struct, frozen=True):
 
 @dataclass(slots=True)
 class StartReports:
-    """What a job's members say of one start, each with the number of them who say it.
+    """What a job's members report of one start, each with the number of them who report it.
 
     Attributes:
-        named: the sets of nodes on which they say that ranks run.
+        named: the sets of nodes on which they report that ranks run.
         runs: `world`, `user` and `attempt` of their reports.
     """
 
@@ -79,7 +79,7 @@ class ReportTotals:
             del self._starts[report.start]
 
     def of_start(self, start: tuple[str, int]) -> StartReports:
-        """Return what the members say of a submission and attempt."""
+        """Return what the members report of a submission and attempt."""
         return self._starts.get(start) or StartReports()
 
     def outnumbers(self, report: JobReport) -> bool:
@@ -111,7 +111,7 @@ class JobReports:
         return self._reports.get(node)
 
     def add(self, node: str, signal: Signal) -> JobReport:
-        """Keep what a node's `job` signal says, and return it."""
+        """Keep the content of a node's `job` signal, and return it."""
         report = _read_report(node, signal, next(reversed(self._reports.values()), None))
         last = self.remove(node)
         if not report.nodes and last is not None and last.start == report.start:
@@ -151,7 +151,7 @@ def _count(counts: Counter[_Key], keys: Iterable[_Key], change: int) -> None:
 
 
 def _read_report(node: str, signal: Signal, before: JobReport | None) -> JobReport:
-    """Return what a `job` signal says. `before`: another node's report, which is mostly alike."""
+    """Return the content of a `job` signal. `before`: another node's report, usually similar."""
     data = signal.data
     attempt = data.get("base", signal.value)
     start = (str(data.get("launch") or ""), _integer(attempt))

@@ -151,7 +151,7 @@ def _event_name(event: Any) -> str:
 class RecentSignals:
     """The newest signals about each job that a council needs.
 
-    Every witness keeps them, because the next leader's council must know them.
+    Every witness keeps them, because the next leader's council needs them.
     """
 
     def __init__(self) -> None:
@@ -233,7 +233,7 @@ class Leader:
     Args:
         holder: this process's name as holder of the lease.
         make_council: returns a new council that continues after a fencing number.
-        policy: says how long snapshots are waited for; None: the defaults.
+        policy: defines how long snapshots are waited for; None: the defaults.
 
     Attributes:
         fleet: the one in force, which `make_council` uses; a council follows at its next turn.
@@ -282,20 +282,20 @@ class Leader:
         self._views_read: list[int] = []
         self._state = LeaderState(fence=0, council=None, verdicts={}, claims={})
         self._records: dict[str, IncidentRecord] = {}
-        #: Rows of the outbox whose outcome the council does not know yet, by decision id.
+        #: Rows of the outbox whose outcome the council has not received yet, by decision id.
         self._actions: dict[str, OutboxRow] = {}
         self._in_force: InForce = {}
-        #: For the next turn, by what they say: thousands of ranks report the same.
+        #: For the next turn, by content: thousands of ranks report the same.
         self._signals: dict[str, Signal] = {}
         self._recent = RecentSignals()
         self._waits = SnapshotWaits(policy or Policy())
-        self._marks = RecoveryMarks()
+        self._recovery_times = RecoveryMarks()
         self._filter = EventFilter()
         #: How far a job's fence may be ahead of the clock; more if the ledger's already was.
         self._fence_lead_max = FENCE_LEAD_MAX
         self._turn_seconds = TURN_SECONDS
         self._results_due = float("-inf")
-        self._marks_due = float("-inf")
+        self._recovery_times_due = float("-inf")
         self.backlog = VoteBacklog()
         #: When the council did its periodic work last; None: it has not seen all votes yet.
         self._advanced_t: float | None = None
@@ -321,7 +321,7 @@ class Leader:
             self._signals.setdefault(key, signal)
             if signal.kind != "phase":  # those can wait for the next look at the ledger
                 self.wake.set()
-        self._marks.add(signal, self._records)
+        self._recovery_times.add(signal, self._records)
 
     def known(self) -> tuple[CouncilView, Mapping[str, IncidentRecord]] | None:
         """Return the committed state and the incidents; None if this witness does not lead."""
@@ -443,8 +443,8 @@ class Leader:
         self._records = read_records(
             await self._ledger.incidents(RECORDS_MAX + len(stored.get("incidents", ())))
         )
-        self._marks.watch(self._records)
-        self._marks.pop_all()  # the leader before this one has written them
+        self._recovery_times.watch(self._records)
+        self._recovery_times.pop_all()  # the leader before this one has written them
         self._actions = await self._unreported_rows()
         self._state = state
         self._votes_read = 0
@@ -470,7 +470,7 @@ class Leader:
         return msgspec.structs.replace(job, data={**job.data, "fence": 0})
 
     async def _unreported_rows(self) -> dict[str, OutboxRow]:
-        """Return the rows whose outcome the council does not know."""
+        """Return the rows whose outcome the council has not received."""
         return {
             row.decision_id: row
             for row in await self._ledger.list_rows(limit=RECORDS_MAX + len(self._records))
@@ -517,7 +517,11 @@ class Leader:
         finished = {result.decision_id for result in turn.results}
         turn.waits = self._waits.changes(self._actions.values(), finished, now)
         has_news = turn.decisions or turn.results or turn.commands or turn.waits
-        if has_news or council.unsaved or (self._marks and now >= self._marks_due):
+        if (
+            has_news
+            or council.unsaved
+            or (self._recovery_times and now >= self._recovery_times_due)
+        ):
             await self._commit(council, turn)
 
     async def _count_votes(self, council: CouncilLike, turn: Turn, now: float) -> None:
@@ -543,7 +547,7 @@ class Leader:
         return self._advanced_t is not None and now - self._advanced_t >= ADVANCE_SECONDS
 
     def _new_scheduler_views(self, controls: list[Control]) -> SchedulerViews | None:
-        """Return what all schedulers say, if one has answered again or its answer has expired."""
+        """Return all schedulers' reports, if one has answered again or its answer has expired."""
         answers = [control for control in controls if control.kind == SCHEDULER_VIEW]
         numbers = [control.number for control in answers]
         if numbers == self._views_read:
@@ -561,7 +565,7 @@ class Leader:
             if signal.data.get("over"):
                 self._recent.forget(str(signal.job))
             else:
-                self._engine.restore_job(signal)  # a restart needs to know where the ranks are
+                self._engine.restore_job(signal)  # a restart needs the placement of the ranks
         return [self._with_bounded_fence(signal) for signal in signals]
 
     async def _read_results(self, effects: dict[str, ResultDetail]) -> list[ActionResult]:
@@ -588,9 +592,9 @@ class Leader:
             self._clock.wall(),
             self._heartbeat_seconds,
         )
-        for (incident, name), t in self._marks.pop_all().items():
+        for (incident, name), t in self._recovery_times.pop_all().items():
             writes.add_mark(incident, name, t)
-            self._marks_due = now + MARKS_SECONDS
+            self._recovery_times_due = now + MARKS_SECONDS
         for result in turn.results:
             writes.add_result(result, self._actions.get(result.decision_id))
         for command in turn.commands:
@@ -649,7 +653,7 @@ class Leader:
         self._state = replace(self._state, fence=writes.fence, verdicts=verdicts, claims=claims)
         self._records = writes.records
         self._drop_old_records()
-        self._marks.watch(self._records)
+        self._recovery_times.watch(self._records)
         apply_changes(self._actions, turn.waits)
         self._actions |= {row.decision_id: row for row in writes.outbox}
         for result in turn.results:

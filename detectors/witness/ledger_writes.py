@@ -88,9 +88,9 @@ class LedgerWrites:
         self._owners = dict(state.claims)
         #: Confirmed incidents of which operators have not been notified.
         self._to_notify: dict[str, IncidentChange] = {}
-        #: Incidents for which a page is due because a job stands.
-        self._standing: dict[str, None] = {}
-        #: Incident -> place in `outbox` of the page that the council ordered in this turn.
+        #: Incidents for which a page is due because a job is down.
+        self._outage_pages_due: dict[str, None] = {}
+        #: Incident -> index in `outbox` of the page that the council ordered in this turn.
         self._paged: dict[str, int] = {}
 
     # --- what the turn brought ---
@@ -159,7 +159,7 @@ class LedgerWrites:
     def notify(self) -> None:
         """Notify operators once of each confirmed incident for which the council ordered no page.
 
-        They are notified again when a job turns out to stand, or stands for another reason.
+        They are notified again when a job turns out to be down, or is down for another reason.
         Incidents in mode `observe` are only recorded.
         """
         for incident, change in self._to_notify.items():
@@ -167,7 +167,7 @@ class LedgerWrites:
             record = msgspec.structs.replace(record, notice=webhook_bodies.notice_id(incident))
             self._write(record, "told", {})
             self.outbox.append(webhook_bodies.confirmed_row(change, record, self.fence, self._wall))
-        for incident in self._standing:
+        for incident in self._outage_pages_due:
             record = self.records[incident]
             if incident in self._to_notify or not record.standstills:
                 continue
@@ -179,7 +179,7 @@ class LedgerWrites:
             self._write(msgspec.structs.replace(record, notice=row.id), "told", {})
             self.outbox.append(row)
         self._to_notify.clear()
-        self._standing.clear()
+        self._outage_pages_due.clear()
 
     # --- decisions ---
 
@@ -281,7 +281,7 @@ class LedgerWrites:
         self._write(record, "refused" if action.refused else "action", line, t=action.t)
 
     def _standstill(self, change: StandstillChange) -> None:
-        """Write what an incident says of a job. A restart that goes well adds nothing to it."""
+        """Write what an incident records of a job. A restart that goes well adds nothing to it."""
         record = self.records.get(change.incident)
         if record is None or record.state not in OPEN:
             return
@@ -299,7 +299,7 @@ class LedgerWrites:
         record = msgspec.structs.replace(record, standstills={**outages, change.job: found})
         if change.pages and (before is None or before.reason_code != found.reason_code):
             record = msgspec.structs.replace(record, stood=found.reason_code)
-            self._standing[change.incident] = None
+            self._outage_pages_due[change.incident] = None
         self._write(record, "standstill", {"reason": full_text(found)}, t=change.t)
 
     def _hold_launchers(self, change: StandstillChange, before: Standstill | None) -> None:

@@ -7,7 +7,7 @@ import time
 import structlog
 from structlog.typing import EventDict, WrappedLogger
 
-#: Every part of a service says so several times a second while the ledger is away.
+#: Every part of a service logs that several times a second while the ledger is away.
 OUTAGE_EVENT = "ledger_unreachable"
 OUTAGE_SECONDS = 10.0
 

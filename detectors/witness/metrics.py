@@ -25,7 +25,7 @@ from outrider.metrics import INCIDENT_LABELS, METRICS
 
 #: One reading: metric, label values, value.
 Reading = tuple[str, tuple[str, ...], float]
-#: Most series of a metric by node: a page is made in the event loop.
+#: Most series of a metric by node: a scrape is rendered in the event loop.
 NODES_MAX = 2_000
 #: Incidents by id.
 Records = Mapping[str, IncidentRecord]
@@ -61,7 +61,7 @@ class Histograms:
 
 
 class Metrics:
-    """Renders the page. Every metric must be in `METRICS`.
+    """Renders a scrape. Every metric must be in `METRICS`.
 
     Args:
         read: returns all readings; it must do no I/O.
@@ -94,7 +94,7 @@ class Metrics:
         return [*families.values(), *self._histograms.families()]
 
     def page(self) -> tuple[bytes, str]:
-        """Return the page and its content type."""
+        """Return the scrape and its content type."""
         encoder, kind = choose_encoder("")
         return encoder(self._registry), kind
 
@@ -195,7 +195,7 @@ def _label_values(labels: Mapping[str, Any]) -> tuple[str, ...]:
 def fleet_state(
     fleet: Fleet, states: NodeStates, council: CouncilView, now: float
 ) -> Iterable[Reading]:
-    """Yield nodes by state, free spares and brakes. `now`: the ledger's clock, seconds."""
+    """Yield nodes by state, free spares and circuit breakers. `now`: ledger clock, seconds."""
     counts = Counter(states.of(node.node) for node in fleet.nodes)
     for state in STATES:
         yield "outrider_nodes", (state,), float(counts[state])

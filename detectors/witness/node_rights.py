@@ -79,7 +79,7 @@ class NodeRights:
 
     Args:
         jobs: where the ranks of each job are.
-        is_silent: returns whether a node sends no heartbeats, as far as this witness can know.
+        is_silent: returns whether a node sends no heartbeats, as far as this witness can tell.
         is_over: returns whether a job no longer runs where its members were.
         user_of: returns the user who runs a known job; None: that is not known.
 
@@ -221,19 +221,19 @@ class NodeRights:
             return False
         report = self._reports.get(name, _NO_REPORTS).get(node)
         user = signal.data.get("user", report.user if report is not None else None)
-        if not self._is_stranger(name, user):
+        if not self._is_foreign_user(name, user):
             return False
         if signal.kind != "job" or report is None:
             return True
         return not self._has_left(name) or self._takes_nodes_of_other_user(name, report)
 
-    def _is_stranger(self, name: str, user: object) -> bool:
+    def _is_foreign_user(self, name: str, user: object) -> bool:
         """Return whether a user is neither a known job's, nor root."""
         return user != 0 and self._user_of(name) not in (None, user)
 
     def _takes_nodes_of_other_user(self, name: str, report: JobReport) -> bool:
         """Return whether a report places ranks where the job's name is another user's."""
-        if not self._is_stranger(name, report.user):
+        if not self._is_foreign_user(name, report.user):
             return False
         reports = self._reports[name]
         return any(
@@ -319,7 +319,7 @@ class NodeRights:
                 self._waiting.pop(job, None)
 
     def _allowed_part(self, node: str, signal: Signal) -> Signal | None:
-        """Return what a node may say of its ranks, or of a job that it is a member of."""
+        """Return what a node may report of its ranks, or of a job that it is a member of."""
         name = str(signal.job)
         job = self._jobs.get(name)
         if job is None:
@@ -363,7 +363,7 @@ class NodeRights:
                 del table[job]
 
     def _note(self, node: str, signal: Signal, now: float) -> JobReport:
-        """Keep what a node says of a job, and return it."""
+        """Keep what a node reports of a job, and return it."""
         name = str(signal.job)
         report = self._reports.setdefault(name, JobReports()).add(node, signal)
         self._reports.move_to_end(name)
@@ -383,7 +383,7 @@ class NodeRights:
             return False  # the node has reported many other jobs since
         members = self._members(name)
         assigned = self.assigned.get(name, ()) if members else ()
-        if node not in members and self._is_stranger(name, report.user):
+        if node not in members and self._is_foreign_user(name, report.user):
             assigned = ()  # a spare has its slot for the job's user
         if not members or node in members or node in assigned:
             return self._is_agreed(name, node, report, waited, members, assigned)
@@ -433,7 +433,7 @@ class NodeRights:
             return True
         if not report.ranks or max(report.ranks) >= report.world:
             return False
-        if self._is_stranger(name, report.user):
+        if self._is_foreign_user(name, report.user):
             return False
         attempts = [
             attempt
@@ -467,7 +467,7 @@ class NodeRights:
 
 
 def of_node(signal: Signal, node: str) -> Signal | None:
-    """Return what a node's agent may say without regard to jobs; None: nothing.
+    """Return what a node's agent may report without regard to jobs; None: nothing.
 
     It speaks about its own node; only an answer to a probe is about another one.
     """

@@ -57,7 +57,7 @@ class NodeStates:
         taken = {*recovery.claimed, *recovery.safety.unfit_spares}
         pool = (*fleet.spares, *recovery.refilled)
         self._unused = {name: None for name in pool if name not in taken and name not in busy}
-        self._heard = heard
+        self._heartbeat_times = heard
         self._agentless = agentless
         self._now = now
 
@@ -74,9 +74,9 @@ class NodeStates:
             return "maintenance"
         if reported is not None:
             return reported
-        if node not in self._heard:
+        if node not in self._heartbeat_times:
             return "agentless" if node in self._agentless else "unknown"
-        if self._now - self._heard[node] > SILENT_SECONDS:
+        if self._now - self._heartbeat_times[node] > SILENT_SECONDS:
             return "silent"
         return "spare" if node in self._unused else "healthy"
 

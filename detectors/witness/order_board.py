@@ -48,7 +48,7 @@ def _encode(order: Order, reads_ranges: bool) -> bytes:
 
 
 class OrderBoard:
-    """Knows which nodes have orders, and wakes their long polls."""
+    """Tracks which nodes have orders, and wakes their long polls."""
 
     def __init__(self, ledger: Ledger) -> None:
         self._ledger = ledger

@@ -116,7 +116,7 @@ class PrometheusWatch:
         self._fleet = frozenset(node.node for node in fleet.nodes)
         self._samples = SampleReader(self._store)
         self._names = NodeNames(fleet.nodes, section.node_label)
-        #: The targets that `_names` knows, and when it has to be made again, seconds since 1970.
+        #: The targets that `_names` contains, and when it has to be made again, seconds since 1970.
         self._named: set[Target] = set()
         self._names_due = -math.inf
         self._limits = GpuLimits(slow_ratio, hot_celsius)
@@ -143,7 +143,7 @@ class PrometheusWatch:
         """Watch other nodes from the next reading on: one may be under way."""
         self._next_fleet = fleet
 
-    def _take_fleet(self, fleet: Fleet) -> None:
+    def _apply_fleet(self, fleet: Fleet) -> None:
         before, self._fleet = self._fleet, frozenset(node.node for node in fleet.nodes)
         self._names = NodeNames(fleet.nodes, self._names.node_label)
         self._names_due = -math.inf
@@ -172,7 +172,7 @@ class PrometheusWatch:
         """Read once, and report what is new and whether the store can be read."""
         self._store.warnings.clear()
         if self._next_fleet is not None:
-            self._take_fleet(self._next_fleet)
+            self._apply_fleet(self._next_fleet)
             self._next_fleet = None
         try:
             error = await self._read() if self._watched() else ""

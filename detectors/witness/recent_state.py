@@ -145,13 +145,13 @@ class JobHistory:
         return self.ended or ("running" if self.unheard_since is None else "unknown")
 
     def shown_state(self, standstill: Standstill | None) -> str:
-        """Return `state`, or `standing` or `restarting` if the leader has found that it stands."""
+        """Return `state`, or `standing` or `restarting` if the leader has found that it is down."""
         if standstill is None or self.ended is not None:
             return self.state
         return "restarting" if standstill.reason_code == RESTARTING else "standing"
 
     def standstill(self, standing: Mapping[str, Standstill]) -> Standstill | None:
-        """Return the standstill of the job's present attempt, if it is among `standing`."""
+        """Return the outage of the job's present attempt, if it is among `standing`."""
         found = standing.get(self.job)
         return found if found is not None and found.attempt == self.attempt else None
 
@@ -324,11 +324,11 @@ class RecentState:
 
     def listed(self) -> list[JobHistory]:
         """Return the jobs with known ranks, the most recently updated first."""
-        self._update_unheard()
+        self._update_silent_nodes()
         return [history for history in reversed(self.jobs.values()) if history.slots]
 
     def job_states(self, standing: Mapping[str, Standstill] | None = None) -> dict[str, JobStatus]:
-        """Return the state of each listed job. `standing`: the jobs that stand."""
+        """Return the state of each listed job. `standing`: the jobs that are down."""
         standing = standing or {}
         now = self._clock.monotonic()
         return {
@@ -355,7 +355,7 @@ class RecentState:
 
     def is_running(self, job: str) -> bool:
         """Return whether running ranks of a job send signals to this witness."""
-        self._update_unheard()
+        self._update_silent_nodes()
         return job in self.jobs and self.jobs[job].state == "running"
 
     def is_silent(self, node: str) -> bool:
@@ -380,7 +380,7 @@ class RecentState:
         A job that ended well is returned at once, one that may still be recovered later. They are
         listed for a while longer. The jobs in `standing` are kept: their incidents must stay open.
         """
-        self._update_unheard()
+        self._update_silent_nodes()
         now = self._clock.monotonic()
         names = [name for name in self._evicted if name not in self.jobs]
         self._evicted.clear()
@@ -398,7 +398,7 @@ class RecentState:
                 del self.jobs[name]
         return names
 
-    def _update_unheard(self) -> None:
+    def _update_silent_nodes(self) -> None:
         now = self._clock.monotonic()
         for history in self.jobs.values():
             if not history.is_unheard(now, self.heard, self._known):
@@ -459,7 +459,7 @@ class RecentState:
                 self._add_event(history, signal)
 
     def _note_ranks(self, history: JobHistory, signal: Signal, ranks: Iterable[int]) -> None:
-        """Note what a signal says of whether its ranks run."""
+        """Note what a signal shows about whether its ranks run."""
         if signal.kind == "process_exit":
             for rank in ranks:
                 if 0 <= rank < len(history.slots):
@@ -498,7 +498,7 @@ class RecentState:
             history.costs = HighestCosts()
             history.ended_t = None
             history.forgotten = False
-            history.marks.append(self._mark("attempt", None, str(attempt)))
+            history.marks.append(self._add_job_event("attempt", None, str(attempt)))
         return True
 
     @staticmethod
@@ -547,7 +547,7 @@ class RecentState:
             history.shed += half - half // 2
 
     def _add_event(self, history: JobHistory, signal: Signal, count: int = 1) -> None:
-        """Add a snapshot's state or a rank's end; the same report of many ranks is one mark."""
+        """Add a snapshot's state or a rank's end; the same report of many ranks is one event."""
         if signal.kind == "snapshot":
             text = str(signal.data.get("state", ""))
         else:
@@ -557,9 +557,11 @@ class RecentState:
                 mark.count += count
                 return
         cause = str(signal.data.get("cause", ""))
-        history.marks.append(self._mark(signal.kind, signal.value, text, cause, signal.rank))
+        history.marks.append(
+            self._add_job_event(signal.kind, signal.value, text, cause, signal.rank)
+        )
 
-    def _mark(
+    def _add_job_event(
         self, kind: str, step: Any, text: str, cause: str = "", rank: int | None = None
     ) -> JobMark:
         return JobMark(

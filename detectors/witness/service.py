@@ -119,9 +119,9 @@ RESTART_SECONDS = 15.0
 #: How long a heartbeat with a wrong signature causes a warning, seconds. A node sends one each
 #: second, so the warning of a stray datagram soon disappears.
 FORGED_SECONDS = 60.0
-#: How long the ledger says that a job is over, seconds.
+#: How long the ledger records that a job is over, seconds.
 OVER_SECONDS = 3600.0
-#: How often the jobs that stand are read, seconds; jobs are forgotten after an hour.
+#: How often the jobs that are down are read, seconds; jobs are forgotten after an hour.
 STANDING_SECONDS = 20.0
 #: Open incidents in `status`.
 STATUS_INCIDENTS_MAX = 50
@@ -253,8 +253,8 @@ class Witness:
         self._policy = policy
         self._maintenance: dict[str, Control] = {}
         self._jobs_read = 0
-        self._standing: set[str] = set()
-        self._standing_due = float("-inf")
+        self._down_jobs: set[str] = set()
+        self._down_jobs_due = float("-inf")
         #: Number of the newest entry about a released node that was read.
         self._released_read = 0
 
@@ -471,12 +471,12 @@ class Witness:
     async def _read_controls(self) -> None:
         """Write which jobs are over; read jobs and maintenance windows from the ledger."""
         now = self.clock.monotonic()
-        if now >= self._standing_due:
+        if now >= self._down_jobs_due:
             council = read_leader_state((await self.ledger.leader_state()).council)
-            self._standing = self.history.standing = council.awaited(now)
-            self._standing_due = now + STANDING_SECONDS
+            self._down_jobs = self.history.standing = council.awaited(now)
+            self._down_jobs_due = now + STANDING_SECONDS
             self.history.coverage.add(self.coverage.summary(council), self.clock.wall())
-        for job in self.recent_state.pop_ended(self._standing):
+        for job in self.recent_state.pop_ended(self._down_jobs):
             over = self.engine.forget_job(job)
             await self.ledger.put_control(
                 Control(kind="job", key=job, body=encode_body(over), seconds_left=OVER_SECONDS)

@@ -41,8 +41,8 @@ class _Writing(NamedTuple):
     Attributes:
         t, node: of the newest.
         in_memory_t: when the first arrived that its job can restart from memory; None: none has.
-        needs_disk: a rank has not said so.
-        needs_own_node: a rank has not said that another node has its state too.
+        needs_disk: a rank has not reported that it needs no disk.
+        needs_own_node: a rank has not reported that another node has its state too.
         holders: up to two nodes whose ranks have a whole copy.
     """
 
@@ -103,7 +103,7 @@ class SnapshotWaits:
     ) -> list[str]:
         """Return the decision ids of snapshots for which no restart has to wait any longer.
 
-        The other nodes have the usual deadline to say that a rank of theirs needs the disk.
+        The other nodes have the usual deadline to report that a rank of theirs needs the disk.
 
         Args:
             spares_of: returns the spares in a job's own allocation.

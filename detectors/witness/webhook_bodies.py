@@ -92,7 +92,7 @@ def confirmed_row(
 
 
 def standstill_row(record: IncidentRecord, now: float, fence: int, wall: float) -> OutboxRow:
-    """Return a further notice of an incident whose job stands. `now`: the ledger's clock."""
+    """Return a further notice of an incident whose job is down. `now`: the ledger's clock."""
     name = f"{record.incident}.stands.{round(now * 1000)}"
     return _notice(record, fence, wall, name, "page", TYPES["page"])
 
@@ -107,7 +107,7 @@ def resolved_row(
 
 
 def with_standstills(page: OutboxRow, record: IncidentRecord) -> OutboxRow:
-    """Return the webhook of a page with a reason that begins with the jobs that stand."""
+    """Return the webhook of a page with a reason that begins with the jobs that are down."""
     message = json.loads(page.body)
     message["data"]["reason"] = _page_reason(record)
     return msgspec.structs.replace(page, body=json.dumps(message, separators=(",", ":")))
@@ -309,8 +309,8 @@ def action_orders(action: Action, jobs: dict[str, Job]) -> list[OrderTo]:
     """Return what agents must do for an action.
 
     A snapshot is published by all nodes of the job; a node in quarantine stops its ranks. Before
-    a restart from the last good snapshot, newer copies in memory are dropped; that order also
-    says which steps a replay runs again.
+    a restart from the last good snapshot, newer copies in memory are dropped; that order also lists
+    the steps to rerun.
     """
     if action.refused or action.dry_run:
         return []

@@ -25,7 +25,7 @@ NO_PART: Final = frozenset(
 )
 #: Drivers of disks: their errors on the bus are the node's, not those of a network card.
 DISK_DRIVERS: Final = frozenset({"nvme", "ahci", "mpt3sas", "megaraid_sas", "smartpqi"})
-#: Corrected errors of one device within `BURST_SECONDS` that are shown: a sound link has a few a
+#: Corrected errors of one device within `BURST_SECONDS` that are shown: a healthy link has a few a
 #: day. From `CORRECTED_MANY` within an hour on, the slot or cable needs a look.
 BURST: Final = 3
 BURST_SECONDS: Final = 10.0

@@ -35,7 +35,7 @@ _NEXT: Final = ("Take that rank's stack (py-spy) and its host's kernel log.",)
 
 @dataclass(frozen=True, slots=True)
 class DumpFile:
-    """One rank's dump and its place in a file."""
+    """One rank's dump and its location in a file."""
 
     dump: RankDump
     line: int

@@ -38,7 +38,7 @@ def gil_holder(process: ProcessStack) -> Thread | None:
 
 
 def signature(process: ProcessStack) -> str:
-    """Return the innermost frames as one text, to find processes that wait at the same place."""
+    """Return the innermost frames as one text, to find processes that wait at the same location."""
     thread = process.main
     return (
         ""
@@ -201,7 +201,7 @@ def _subject(some: list[RankState], context: Context, *, gpu: bool = False) -> S
 def _is_in_storage(state: RankState, kernel: dict[str, KernelReport]) -> bool:
     """Return whether an uninterruptible wait is one for storage.
 
-    The kernel says so; or the stack reads or writes, and no driver is in it.
+    The kernel reports it; or the stack reads or writes, and no driver is in it.
     """
     report = kernel.get(state.node or "")
     if report is not None and (report.storage or report.driver):
@@ -221,10 +221,10 @@ def _is_in_driver(state: RankState, kernel: dict[str, KernelReport]) -> bool:
     return (state.activity == "gpu" and state.blocked) or stuck
 
 
-def _odd_ranks(
+def _outlier_ranks(
     ranks: list[RankState], waiting: list[RankState], others: list[RankState]
 ) -> list[RankState]:
-    """Return the few that do something else than the many, or that wait at another place."""
+    """Return the few that do something else than the many, or that wait at another location."""
     share = max(1, int(len(ranks) * ODD_SHARE))
     if (
         others
@@ -288,7 +288,7 @@ _MEANING: Final[dict[Activity, tuple[str, Culprit, Response, Repair, str]]] = {
 }
 
 
-def _blame_odd(
+def _blame_outliers(
     outliers: list[RankState],
     ranks: list[RankState],
     kernel: dict[str, KernelReport],
@@ -400,10 +400,10 @@ def analyze_stacks(
     if not ranks:
         return _kernel_only(kernel, context)
     if len(ranks) == 1:
-        return _alone(ranks[0], kernel, context)
-    outliers = _odd_ranks(ranks, waiting, others)
+        return _analyze_single_stack(ranks[0], kernel, context)
+    outliers = _outlier_ranks(ranks, waiting, others)
     if outliers:
-        return [_blame_odd(outliers, ranks, kernel, context)]
+        return [_blame_outliers(outliers, ranks, kernel, context)]
     return _together(ranks, waiting, kernel, context)
 
 
@@ -503,7 +503,9 @@ def _storage(
     )
 
 
-def _alone(state: RankState, kernel: dict[str, KernelReport], context: Context) -> list[Finding]:
+def _analyze_single_stack(
+    state: RankState, kernel: dict[str, KernelReport], context: Context
+) -> list[Finding]:
     """Analyze a single stack: it shows what this process does, not whether that is wrong."""
     report = kernel.get(state.node or "")
     if state.blocked and (report is None or report.hung):

@@ -86,7 +86,7 @@ class _Episode:
             known = self._strongest.get(change.incident, change)
             if change.event == "resolved":
                 self._resolved[change.incident] = change.t
-            elif change.event == "confirmed" and _height(change) >= _height(known):
+            elif change.event == "confirmed" and _severity(change) >= _severity(known):
                 self._strongest[change.incident] = change
 
     def finish(self) -> list[PastIncident]:
@@ -181,7 +181,7 @@ class NodeHistory:
         self._episode = None
         for new in sorted(found, key=lambda piece: piece.t):
             known = self._incidents
-            at = next((at for at, incident in enumerate(known) if _goes_on(incident, new)), None)
+            at = next((at for at, incident in enumerate(known) if _continues(incident, new)), None)
             if at is None:
                 known.append(new)
             else:
@@ -207,11 +207,11 @@ class NodeHistory:
             ]
 
 
-def _height(change: IncidentChange) -> int:
+def _severity(change: IncidentChange) -> int:
     return RESPONSES.index(change.response)
 
 
-def _goes_on(known: PastIncident, new: PastIncident) -> bool:
+def _continues(known: PastIncident, new: PastIncident) -> bool:
     """Return whether an incident is more of an earlier one."""
     if new.t - known.last_t > QUIET_SECONDS or "node.reboot" in (known.fault, new.fault):
         return False

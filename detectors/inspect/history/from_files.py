@@ -53,7 +53,7 @@ def read_files(sources: Sequence[Source], context: Context, fleet: Iterable[Node
     """Return what the answers hold together.
 
     Raises:
-        InputError: a file is no such answer, or none has a series that the rules know.
+        InputError: a file is no such answer, or none has a series that the rules use.
     """
     name = sources[0].name if len(sources) == 1 else f"{len(sources)} files"
     history = History(name, 0.0, 0.0)

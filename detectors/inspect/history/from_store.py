@@ -80,7 +80,7 @@ class StoreHistory:
         """Return what the store holds.
 
         Raises:
-            OutriderError: nothing can be read of it, or it has no series that the rules know.
+            OutriderError: nothing can be read of it, or it has no series that the rules use.
         """
         store, history = self._store, self._history
         self._survey = await self._first_answer()
@@ -165,7 +165,8 @@ class StoreHistory:
         found = NodeHistory(node, self._context, self._codes)
         conflict: tuple[float, str] | None = None
         for hours in _rows(screened.hours):
-            # Gauges are most of the work, and say no more here than in the hours that are not read.
+            # Gauges are most of the work, and show no more here than in the hours that are not
+            # read.
             has_gauges = not screened.gauge_hours.isdisjoint(hours)
             metrics = self._survey.metrics if has_gauges else without_gauges(self._survey.metrics)
             ask = partial(self._ask_minutes, node, metrics, screened)

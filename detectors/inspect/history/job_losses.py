@@ -67,7 +67,7 @@ class JobLosses:
     """The jobs of a history.
 
     Attributes:
-        hits: for each incident, by its place in the history's list.
+        hits: for each incident, by its index in the history's list.
         runs: number of runs on judged nodes; `elsewhere`: on other nodes only.
         guessed: number of runs that are taken to have had all GPUs of their nodes.
     """

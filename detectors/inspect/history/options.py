@@ -50,7 +50,7 @@ _OPTIONS: Final = (
         help="HTTP header for Prometheus, such as X-Scope-OrgID:research.",
     ),
 )
-_OF_JOBS: Final = ("sacct", "run_sacct")
+_JOB_OPTIONS: Final = ("sacct", "run_sacct")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -86,7 +86,7 @@ class HistoryOptions:
         if self.sacct is not None and self.run_sacct:
             raise click.UsageError("--sacct and --run-sacct exclude each other.")
         for field in fields(self) if has_files else ():
-            if field.name not in _OF_JOBS and getattr(self, field.name):
+            if field.name not in _JOB_OPTIONS and getattr(self, field.name):
                 option = field.name.replace("_", "-").removesuffix("s")
                 raise click.UsageError(f"--{option} needs --prometheus.")
 

@@ -34,7 +34,7 @@ class PastIncident:
     Attributes:
         t, last_t: its first evidence, and its last one or its end.
         response: the strongest that the rules asked for.
-        healed_t: when its series were sound again; None: not seen.
+        healed_t: when its series were healthy again; None: not seen.
         booted_t: the boot of its node that followed it; None: none.
     """
 

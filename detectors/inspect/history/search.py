@@ -39,7 +39,7 @@ _Span = tuple[range, Collection[str]]
 
 @dataclass(slots=True)
 class Marks:
-    """What the screens say of one node or target.
+    """What the screens found for one node or target.
 
     Attributes:
         hours: those to read; `gauge_hours`: those of them with unusual gauges of GPUs.
@@ -58,7 +58,7 @@ class Marks:
     expected: set[tuple[int, str]] = field(default_factory=set)
 
     def add(self, other: "Marks") -> None:
-        """Take in the marks of another target of the node."""
+        """Merge the screening results of another target of the node."""
         self.targets |= other.targets
         self.hours |= other.hours
         self.gauge_hours |= other.gauge_hours
@@ -120,22 +120,22 @@ class Search:
         self._names = names
         self._on_progress = on_progress
         self._done = [0.0] * len(self._screens())
-        self._marks: dict[Target, Marks] = {}
+        self._screened: dict[Target, Marks] = {}
         #: By their queries: two screens may have the same outline.
         self._outlines: dict[str, tuple[list[_Span], dict[Target, _Outline]]] = {}
         self._outline_locks: dict[str, asyncio.Lock] = defaultdict(asyncio.Lock)
 
     async def run(self, start: float, end: float) -> dict[str, Marks]:
-        """Return the marks of each node. The hours were chosen for the time `start` to `end`."""
+        """Return the screening results of each node. The hours were chosen for the time `start` to `end`."""
         jobs = [partial(self._search, number) for number in range(len(self._done))]
         jobs.append(partial(self._learn, start, end))
         await side_by_side(jobs, self._store.section.concurrent_queries, lambda _: None)
         nodes: dict[str, Marks] = defaultdict(Marks)
         # A node keeps the first of its names, which must not depend on the order of the answers.
         for target in sorted(
-            self._marks, key=lambda x: ("gpus" not in self._marks[x].exporters, x)
+            self._screened, key=lambda x: ("gpus" not in self._screened[x].exporters, x)
         ):
-            names, screened = self._names.nodes_of(target), self._marks[target]
+            names, screened = self._names.nodes_of(target), self._screened[target]
             for name in names:
                 nodes[name].add(screened if len(names) == 1 else replace(screened, expected=set()))
         return dict(nodes)
@@ -245,7 +245,7 @@ class Search:
     def _mark(self, screen: Screen, series: Series, last: dict[Target, tuple[int, float]]) -> None:
         target = self._names.target(series.metric)
         exporter = screen.metric.channel.exporter
-        screened = self._marks.setdefault(target, Marks({target}))
+        screened = self._screened.setdefault(target, Marks({target}))
         screened.exporters.add(exporter)
         last_hour, before = last.get(target, (0, None))
         for t, text in series.values:
@@ -268,7 +268,7 @@ class Search:
 
     def _repeat_seen(self, target: Target, exporter: str, steady: list[int]) -> None:
         """Copy the hours with series to each steady period: it has as many samples as the last."""
-        if (screened := self._marks.get(target)) is None:
+        if (screened := self._screened.get(target)) is None:
             return
         seen = screened.seen
         for period in steady:

@@ -81,7 +81,7 @@ _KERNEL_IN_PROSE: Final = re.compile(
     r"(?:[a-z]{2} [A-Za-z_]+|(?:Error|Exception):.{0,300}) kernel: "
 )
 #: What a job prints and the kernel does not, whatever stamp is before it.
-_OF_A_JOB: Final = re.compile(
+_JOB_OUTPUT_PATTERN: Final = re.compile(
     r"(?<=\w)(?<!Lustre)(?<!LNet)(?:Error|Exception): |CUDA error"
     r"|\b[Ll]oss[ :=]{1,3}(?:\d+\.\d|nan)"
 )
@@ -112,12 +112,12 @@ _ANSWER: Final = re.compile(
     rb'(?:"data": *\{\s*"result(?:Type)?":(?!\s*(?:"streams"|\[\s*\{\s*"stream"))|"errorType":)'
 )
 _TRACE: Final = re.compile(r'^\s*\{"kind": ?"fleet"|"t": ?[\d.]+.{0,40}"kind": ?"\w+"')
-#: Rows of tables, and what `collect_env` and `lscpu` say of a healthy machine.
-_OF_A_TOOL: Final = re.compile(
+#: Rows of tables, and what `collect_env` and `lscpu` print on a healthy machine.
+_TOOL_OUTPUT_PATTERN: Final = re.compile(
     r" \| |: Could not collect|^\s*Vulnerability | busbw +error|XGMI Error count"
 )
 #: What only a training job's log has; without it the guess is a weak one.
-_SURELY_TRAIN: Final = re.compile(
+_TRAIN_LOG_PATTERN: Final = re.compile(
     r"\[rank ?\d+\]|NCCL (?:WARN|INFO)|ProcessGroupNCCL|torch|iteration +\d+|Traceback|srun:|"
     r"slurmstepd| UCX  "
 )
@@ -158,7 +158,7 @@ def _is_of_tools(text: str) -> bool:
     if not tools_in(text) or _CRASHED.search(text) or _DUMP.search(text) or "NVSMI LOG" in text:
         return False
     lines = text.split("\n")
-    prose = "\n".join(line for line in lines if not _OF_A_TOOL.search(line))
+    prose = "\n".join(line for line in lines if not _TOOL_OUTPUT_PATTERN.search(line))
     if has_failure(prose) or "%|" in text or any(map(is_machines, lines)):
         return False
     kinds = {record.kind for record in map(parse_line, lines) if record}
@@ -183,10 +183,10 @@ def guess_kind(source: Source) -> str | None:
         return "dump"
     lines = text.count("\n") + 1
     metrics = len(_METRICS.findall(text))
-    if metrics * 2 > lines or (metrics == lines - 1 and '="' in text) or _is_page_of_hosts(text):
+    if metrics * 2 > lines or (metrics == lines - 1 and '="' in text) or _is_scrape_of_hosts(text):
         return "metrics"
     filled = [line for line in text.split("\n") if line.strip()]
-    others = [line for line in filled if not _is_kernels(line)]
+    others = [line for line in filled if not _is_kernel_line(line)]
     kernel = len(filled) - len(others)
     if kernel and _is_stamped_job(filled[-_EXCERPT_LINES_MAX:]) and not _has_kernel_report(text):
         return "train_log"
@@ -194,7 +194,7 @@ def guess_kind(source: Source) -> str | None:
         return "kmsg"
     if sum(map(_is_wrapped, filled)) * 2 > len(filled):
         return "kmsg"
-    if _SURELY_TRAIN.search("\n".join(others)):
+    if _TRAIN_LOG_PATTERN.search("\n".join(others)):
         return "train_log"
     if kernel or _has_kernel_report(source.head_text):
         return "train_log" if not kernel and _shows_training(filled) else "kmsg"
@@ -216,8 +216,8 @@ def guess_kind(source: Source) -> str | None:
     return "metrics" if metrics else None
 
 
-def _is_page_of_hosts(text: str) -> bool:
-    """Return whether most lines of named machines are those of a page; `loss 0.3` is not enough."""
+def _is_scrape_of_hosts(text: str) -> bool:
+    """Return whether most lines of named machines are from a scrape; `loss 0.3` is not enough."""
     if '="' not in text and "# TYPE " not in text:
         return False
     lines = [line for line in host_lines(text, text.split("\n")) if line.host and line.text]
@@ -231,7 +231,7 @@ def _is_wrapped(line: str) -> bool:
 
 def _is_stamped_job(lines: list[str]) -> bool:
     """Return whether most lines are a job's, behind stamps that look like those of `dmesg`."""
-    own = [line for line in lines if _OF_A_JOB.search(line) and has_unknown_writer(line)]
+    own = [line for line in lines if _JOB_OUTPUT_PATTERN.search(line) and has_unknown_writer(line)]
     return len(own) * 2 > len(lines)
 
 
@@ -258,17 +258,17 @@ _FORM_CHARS_MAX: Final = 400
 
 def is_machines(line: str) -> bool:
     """Return whether a line is the kernel's, or a service's in a journal."""
-    return _JOURNAL.match(line) is not None or _is_kernels(line)
+    return _JOURNAL.match(line) is not None or _is_kernel_line(line)
 
 
-def _is_kernels(line: str) -> bool:
+def _is_kernel_line(line: str) -> bool:
     if line[:1] == "{" or len(line) > _FORM_CHARS_MAX:
         return is_kernel_log(line) or _DRIVERS.search(line) is not None
-    return _is_kernels_form(line.translate(_SAME_DIGITS))
+    return _is_kernel_format(line.translate(_SAME_DIGITS))
 
 
 @lru_cache(maxsize=4096)
-def _is_kernels_form(form: str) -> bool:
+def _is_kernel_format(form: str) -> bool:
     return is_kernel_log(form) or _DRIVERS.search(form) is not None
 
 
@@ -293,7 +293,7 @@ def program_report(source: Source) -> str | None:
 def doubt(source: Source, kind: str, *, guessed: bool) -> str | None:
     """Return why the answer about a source may be wrong; None: there is no reason."""
     text = source.head_text
-    if guessed and kind == "train_log" and not _SURELY_TRAIN.search(text):
+    if guessed and kind == "train_log" and not _TRAIN_LOG_PATTERN.search(text):
         return (
             f"{source.name}: taken for a training log, by few signs; if it is not, say --kind "
             f"({', '.join(KINDS)})"
@@ -315,7 +315,7 @@ def check_readable(source: Source, kind: str | None) -> None:
     """Refuse a file that cannot be text of any kind.
 
     Raises:
-        InputError: the file is empty, binary, or text in an encoding that cannot be told.
+        InputError: the file is empty, binary, or text in an encoding that cannot be detected.
     """
     head = source.head
     if not head.strip():

@@ -44,7 +44,7 @@ class OtherLines:
         self._lines: deque[tuple[int, str]] = deque(maxlen=LINES_MAX)
         self._in_job = False
         if kind == "metrics":
-            source.on_block = self._read_page
+            source.on_block = self._read_scrape
         elif kind == "dump" and source.head_text.startswith("{"):
             source.on_block = self._read_records
         elif kind == "kmsg" and has_prefixes(source.head_text):
@@ -52,7 +52,7 @@ class OtherLines:
         elif kind == "kmsg":
             source.on_block = self._read_output_of_tools
 
-    def _read_page(self, first: int, block: bytes) -> None:
+    def _read_scrape(self, first: int, block: bytes) -> None:
         self._lines.extend(
             numbered for numbered in _numbered(first, block) if not _METRICS_LINE.match(numbered[1])
         )
@@ -63,7 +63,7 @@ class OtherLines:
         )
 
     def _read_output_of_tools(self, first: int, block: bytes) -> None:
-        """Keep a job's errors of hardware; its other errors may follow from what the tools say."""
+        """Keep a job's hardware errors; its other errors may follow from what the tools report."""
         if any(map(_begins_job, _lines_with_words(block))):
             self._lines.extend(
                 numbered for numbered in _numbered(first, block) if _blames_hardware(numbered[1])

@@ -87,7 +87,7 @@ def open_inputs(
                     archives.append(source)
                 elif file.is_named or source.head or source.early_damage:
                     inputs.by_kind.setdefault(_kind(source, kind, context), []).append(source)
-                else:  # a rank that had nothing to say
+                else:  # a rank that printed nothing
                     empty.append(InputError("is empty", file=source.name))
             except InputError as error:
                 inputs.skipped.append(error)
@@ -174,7 +174,7 @@ def _find_files(paths: Sequence[Path]) -> list[InputFile]:
 
 
 def _files_in(folder: Path) -> list[Path]:
-    """Return the files below a folder, and what cannot be reached there: opening it says why."""
+    """Return the files below a folder, and what cannot be reached there: opening it reports why."""
     found: list[Path] = []
     errors: list[OSError] = []
     for parent, _, names in os.walk(folder, onerror=errors.append):

@@ -19,7 +19,7 @@ BUFFER_CHARS: Final = 8192
 #: Different results of one form that make a series.
 SERIES_MIN: Final = 3
 _LINES_MAX: Final = 2000
-#: Lines at the end in which a script's last words are looked for; wandb's summary is long.
+#: Lines at the end in which a script's final messages are looked for; wandb's summary is long.
 _END_LINES_MAX: Final = 200
 
 # All patterns are for lines in lower case.
@@ -47,7 +47,7 @@ _IS_MEASURE: Final = re.compile(
 )
 _EPOCH: Final = re.compile(r"\bepoch\W{1,4}(\d{1,9})")
 _OPEN_BAR: Final = re.compile(r"(?<!100)%\|")
-_FIGURES: Final = re.compile(r"[\d\s.+-]+")
+_NUMBERS_PATTERN: Final = re.compile(r"[\d\s.+-]+")
 _LAST_COUNT: Final = re.compile(r"(?:step|iter|iteration|epoch)\W{1,4}(\d{2,12}) ?/ ?\1\b")
 #: What a training script prints only if it has left its loop in the regular way.
 _OWN_END: Final = re.compile(
@@ -78,7 +78,7 @@ def has_series(lines: list[str]) -> bool:
     results = {
         line for line in lines if _RESULT.search(line) or (has_table and _ROW.fullmatch(line))
     }
-    forms = Counter(_FIGURES.sub("", result.partition("%|")[0]) for result in results)
+    forms = Counter(_NUMBERS_PATTERN.sub("", result.partition("%|")[0]) for result in results)
     is_series = max(forms.values(), default=0) >= SERIES_MIN
     return is_series and not any(map(_NOT_FINITE.search, lines))
 
@@ -108,15 +108,15 @@ def is_only_a_result(line: str) -> bool:
 
 def says_own_end(source: Source, after: int) -> bool:
     """Return whether the training script reports its regular end below line `after`."""
-    return _says(_OWN_END, source, after)
+    return _last_lines_match(_OWN_END, source, after)
 
 
 def says_any_end(source: Source, after: int) -> bool:
     """Return whether a job script or a logger reports an end below line `after`."""
-    return _says(_ANY_END, source, after)
+    return _last_lines_match(_ANY_END, source, after)
 
 
-def _says(words: re.Pattern[str], source: Source, after: int) -> bool:
+def _last_lines_match(words: re.Pattern[str], source: Source, after: int) -> bool:
     lines = list(_last_lines(source, after, _END_LINES_MAX))
     if any(map(_GAVE_UP.search, lines)):
         return False

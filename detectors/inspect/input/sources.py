@@ -50,7 +50,7 @@ class Unpacked(io.BufferedIOBase):
         """Return `size` bytes, fewer at the end.
 
         Raises:
-            OSError, EOFError, zlib.error, lzma.LZMAError: there is no sound data at all.
+            OSError, EOFError, zlib.error, lzma.LZMAError: there is no valid data at all.
         """
         assert size is not None and size > 0
         parts = []
@@ -209,7 +209,7 @@ class Source:
         #: Called with each block that is read, and the number of its first line.
         self.on_block: Callable[[int, bytes], None] | None = None
         self.unread = Unread()
-        #: Whether a line has a form that Outrider knows.
+        #: Whether a line has a form that Outrider recognizes.
         self.is_understood = False
         #: Whether it is the log of a run that has made its last step.
         self.has_finished = False

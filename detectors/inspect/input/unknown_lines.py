@@ -31,7 +31,7 @@ _NO_DIGITS: Final = str.maketrans("", "", "0123456789")
 
 
 def has_failure(text: str) -> bool:
-    """Return whether one of the last lines of a text says that something failed."""
+    """Return whether one of the last lines of a text reports that something failed."""
     lines = text.split("\n")[-JOB_LINES_MAX:]
     return any(
         says_failure(line)
@@ -65,12 +65,12 @@ def unknown_before(
 
 
 def is_fatal(line: EvidenceLine) -> bool:
-    """Return whether a line says that a process has ended."""
+    """Return whether a line reports that a process has ended."""
     return says_fatal(line.text)
 
 
 def unknown_of_job(source: Source, book: MessageBook) -> list[EvidenceLine]:
-    """Return the unknown failures after the last line that a rule or an entry knows as progress.
+    """Return the unknown failures after the last line that a rule or entry recognizes as progress.
 
     A run that has reached its end has none.
     """
@@ -97,7 +97,8 @@ def failures_before(
     """Yield the unknown failures between a job's last progress and a line, the last first.
 
     Args:
-        or_complaint: a line that has an entry as last words counts too, whatever its words are.
+        or_complaint: a line that has an entry as a trailing error counts too, whatever its words
+            are.
     """
     earlier = (line for line in different_lines(source) if line.line < number)
     for line in islice(earlier, JOB_LINES_MAX):

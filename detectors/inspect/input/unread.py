@@ -18,7 +18,7 @@ from outrider.parsers.training.tracebacks import HEADER
 from outrider.shell_commands import outrider_command
 from outrider.signals import Subject
 
-_OF_NCCL: Final = "NCCL WARN "
+_NCCL_WARN_PREFIX: Final = "NCCL WARN "
 _QUOTED_CHARS_MAX: Final = 200
 _XID: Final = re.compile(r"\b(S?Xid)\b[^\n]{0,40}?\): ?(\d{1,5})\b")
 
@@ -88,7 +88,7 @@ def unread_finding(unread: Sequence[Unread], found: Sequence[Finding]) -> Findin
     )
     records = [parse_line(line.text) for line in lines if HEADER not in line.text]
     kinds = {record and record.kind for record in records}
-    if _OF_NCCL not in lines[0].text or not kinds <= {"nccl_warn", "harmless"}:
+    if _NCCL_WARN_PREFIX not in lines[0].text or not kinds <= {"nccl_warn", "harmless"}:
         before = next(filter(None, (sample.before_traceback for sample in unread)), None)
         return blind if has_severe or before is None else _with_error_before(blind, before)
     if "harmless" in kinds:
@@ -97,7 +97,7 @@ def unread_finding(unread: Sequence[Unread], found: Sequence[Finding]) -> Findin
 
 
 def _with_error_before(found: Finding, error: EvidenceLine) -> Finding:
-    """Quote the error above a traceback that is cut off. No entry knows it, so it is no fault."""
+    """Quote the error above a traceback that is cut off. No entry matches it, so it is no fault."""
     headline = "A traceback is cut off, and Outrider does not know the error above it"
     quote = error.text[-_QUOTED_CHARS_MAX:]
     return replace(
@@ -111,7 +111,7 @@ def _with_error_before(found: Finding, error: EvidenceLine) -> Finding:
 
 def _with_first_warning(found: Finding, headline: str) -> Finding:
     """Quote NCCL's first warning. Nothing shows that a rank has ended, so no fault is named."""
-    quote = found.evidence[0].text.rpartition(_OF_NCCL)[2][:_QUOTED_CHARS_MAX].strip()
+    quote = found.evidence[0].text.rpartition(_NCCL_WARN_PREFIX)[2][:_QUOTED_CHARS_MAX].strip()
     return replace(
         found,
         headline=headline,
@@ -131,7 +131,7 @@ def _next_steps(lines: list[EvidenceLine], *, of_machine: bool) -> tuple[str, ..
         f"Look the code up: {outrider_command('explain', kind, code)}"
         for kind, code in list(codes)[:2]
     )
-    others = [line for line in lines if _OF_NCCL not in line.text]
+    others = [line for line in lines if _NCCL_WARN_PREFIX not in line.text]
     is_cut = bool(others) and all(HEADER in line.text for line in others)
     return (
         "No exception was found below this traceback: get the whole log if this one is cut off."

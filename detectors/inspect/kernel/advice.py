@@ -12,7 +12,7 @@ from outrider.signals import Signal
 #: Repairs that may bring a part back, and leave the cause of its fault in place.
 _RESETS: Final = ("reboot_node", "reset_gpu", "check_link")
 #: How the advice of a class begins that is about that cause.
-_IF_IN_VAIN: Final = ("If it happens again", "If it stays")
+_RECURRENCE_ADVICE_PREFIXES: Final = ("If it happens again", "If it stays")
 
 
 def with_advice(
@@ -44,9 +44,9 @@ def _by_entry(
 
 
 def _with_lasting_repair(found: Finding) -> Finding:
-    """Say what to do if a reset does not last, after the first commands."""
+    """Add what to do if a reset does not last, after the first commands."""
     known = FAULTS[found.fault]
     if found.repair not in _RESETS or found.next_steps != known.first_commands:
         return found
-    lasting = (step for step in known.advice if step.startswith(_IF_IN_VAIN))
+    lasting = (step for step in known.advice if step.startswith(_RECURRENCE_ADVICE_PREFIXES))
     return replace(found, next_steps=(*found.next_steps[:2], *lasting, *found.next_steps[2:]))

@@ -50,7 +50,7 @@ MACHINES_MAX: Final = 100_000
 #: Lines kept of one kind of event of one machine, and of one code of one device: a flood of the
 #: same line adds nothing but a count.
 _KEPT: Final = 2000
-_KEPT_OF_CODE: Final = 200
+_KEPT_PER_CODE: Final = 200
 #: Lines kept of all machines of one call, about 1.5 KiB each: 90 MiB in all. Of an event that comes
 #: first after that, a few are kept all the same.
 _KEPT_IN_ALL: Final = 60_000
@@ -128,7 +128,7 @@ class _Machine:
         if len(self.counts) < _KEPT:
             self.counts[key] = seen + 1
             self.newest[key] = line
-        most = _KEPT_LATE if late else _KEPT_OF_CODE if is_code else _KEPT
+        most = _KEPT_LATE if late else _KEPT_PER_CODE if is_code else _KEPT
         if seen >= most or (len(self.signals) >= _KEPT * 10 and seen >= _KEPT_LATE):
             if signal.kind in ("link", "storage"):
                 self.last[key] = (signal, line)
@@ -302,7 +302,7 @@ def _by_boot(findings: list[Finding], machine: _Machine, context: Context) -> li
 def _with_withdrawn_gpus(
     found: list[Finding], node: str | None, signals: SignalLines, context: Context
 ) -> list[Finding]:
-    """Report GPUs that the device plug-in has withdrawn, unless a grave fault of a GPU says more.
+    """Report GPUs that the device plug-in has withdrawn, unless a severe GPU fault explains it.
 
     Its line about an Xid is judged as that Xid, which may be harmless; the GPU is gone anyway.
     """
@@ -331,7 +331,7 @@ def _with_withdrawn_gpus(
 
 
 def _with_detail(found: Finding, machine: _Machine, context: Context) -> Finding:
-    """Add what the rest of the log says about a finding, or fails to say."""
+    """Add what the rest of the log shows about a finding, or lacks."""
     if found.fault == "node.reboot" and context.job_name is None:
         how = "after an orderly shutdown" if found.response == "watch" else "no shutdown is logged"
         why = f"The machine has booted again ({how}). The log does not show whether a job ran."

@@ -44,7 +44,7 @@ def one_by_gpu(found: list[Finding]) -> list[Finding]:
 def with_reasons(
     found: list[Finding], signals: Sequence[tuple[Signal, EvidenceLine]], context: Context
 ) -> list[Finding]:
-    """Explain missing GPUs by a line that says why, in place of one that only says so."""
+    """Explain missing GPUs by a line that gives the cause, not by one that only reports them."""
     names = {candidate.data.message for candidate in found}
     reasons = [
         (entry, signal, line)
@@ -77,7 +77,7 @@ def _is_general(found: Finding, context: Context) -> bool:
 
 
 def with_failed_retirement(found: Finding) -> Finding:
-    """Say that a reset may not be enough, if the GPU could not retire the memory that failed."""
+    """Note that a reset may not be enough, if the GPU could not retire the memory that failed."""
     has_failed = any(xid.xid == _RETIREMENT_FAILED and not xid.sxid for xid in found.xids)
     if found.fault != "gpu.ecc_uncontained" or not has_failed:
         return found

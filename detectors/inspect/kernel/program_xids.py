@@ -16,13 +16,15 @@ from outrider.catalogue.codes import UNKNOWN_SOURCE, Code, CodeBook
 _MOSTLY_PROGRAM: Final = (
     "A GPU reported an error that is mostly the program's, rarely the hardware's"
 )
-_EITHER: Final = "A GPU reported an error that can come from the hardware or from software"
+_AMBIGUOUS_CAUSE_TEXT: Final = (
+    "A GPU reported an error that can come from the hardware or from software"
+)
 _COMPARE: Final = (
     "Run the program on another GPU, and another program on this one: an Xid that follows the "
     "program comes from software, one that stays with the GPU from the hardware."
 )
 #: A corrupt command stream, and a wrong checksum of one.
-_OF_THE_BUS: Final = (32, 80)
+_BUS_XIDS: Final = (32, 80)
 #: The driver has stopped a program after a fault, and has removed the channels of one that ended.
 _STOPPED: Final = 43
 _REMOVED: Final = 45
@@ -47,7 +49,7 @@ def is_open_gpu_error(found: Finding) -> bool:
 
 
 def as_seen_in_file(found: Finding, codes: CodeBook) -> Finding:
-    """Say what can cause a finding's Xid, and what tells the causes apart."""
+    """Describe the possible causes of a finding's Xid, and how to distinguish them."""
     root = _root(found)
     if root is None or found.state != "open" or found.headline:
         return found
@@ -71,7 +73,7 @@ def as_seen_in_file(found: Finding, codes: CodeBook) -> Finding:
 
 
 def stopped_program(counted: Finding, numbers: list[int], codes: CodeBook) -> Finding:
-    """Make a finding of counted Xids if one of them says that a program was stopped."""
+    """Make a finding of counted Xids if one of them shows that a program was stopped."""
     code = codes.xid(_STOPPED)
     if _STOPPED not in numbers or code.overridden:
         return counted
@@ -87,17 +89,17 @@ def stopped_program(counted: Finding, numbers: list[int], codes: CodeBook) -> Fi
 
 
 def says_only_stopped(found: Finding) -> bool:
-    """Return whether a finding says less about a program's end than the program's own log does."""
+    """Return whether a finding explains less of a program's end than the program's own log does."""
     return _root(found) == _STOPPED
 
 
 def _with_both_causes(found: Finding, code: Code) -> Finding:
     if code.scope == "app":
         return replace(found, headline=_MOSTLY_PROGRAM, next_steps=(_COMPARE, _DEBUG, _TEST_GPU))
-    of_bus = (_CHECK_BUS,) if code.code in _OF_THE_BUS else ()
+    of_bus = (_CHECK_BUS,) if code.code in _BUS_XIDS else ()
     return replace(
         found,
-        headline=_EITHER,
+        headline=_AMBIGUOUS_CAUSE_TEXT,
         culprit="none",
         response="page" if found.response == "watch" else found.response,
         next_steps=(_COMPARE, *of_bus, _TEST_GPU),

@@ -78,7 +78,7 @@ _HARMLESS: Final = re.compile(
     r"|^\((?:ii|ww|--|==|\*\*)\) "  # the X server, whose stamps look like the kernel's
 )
 #: Further lines of a report of the bus or the memory, whose first line a rule has judged.
-_OF_A_REPORT: Final = re.compile(
+_REPORT_CONTINUATION_PATTERN: Final = re.compile(
     r"\[hardware error\]|\bedac\b|\baer\b|aer_|error status/mask|: +\[ ?\d+\] \w|error of this ag"
     r"|pcie bus error"
 )
@@ -114,7 +114,7 @@ def unknown_of_kernel(source: Source, book: MessageBook) -> list[EvidenceLine]:
         if record.message.startswith(_BOOT):
             boot_t = record.t or 0.0
         message = without_mentions(record.message).lower().strip()
-        if _OF_A_REPORT.search(message) and not _NOT_CORRECTED.search(message):
+        if _REPORT_CONTINUATION_PATTERN.search(message) and not _NOT_CORRECTED.search(message):
             has_corrected |= _CORRECTED.search(message) is not None
         if not _is_trouble(message, is_chosen=is_chosen, is_probing=_is_probing(record, boot_t)):
             continue
@@ -124,7 +124,8 @@ def unknown_of_kernel(source: Source, book: MessageBook) -> list[EvidenceLine]:
     return [
         line
         for message, line in found
-        if not (has_corrected and _OF_A_REPORT.search(message)) or _NOT_CORRECTED.search(message)
+        if not (has_corrected and _REPORT_CONTINUATION_PATTERN.search(message))
+        or _NOT_CORRECTED.search(message)
     ]
 
 

@@ -16,7 +16,7 @@ from outrider.signals import Signal
 #: Crashes from which a person must look, wherever they happened.
 CRASHES_MANY: Final = 3
 #: An orderly boot, and a slot that has fewer lanes by design.
-_BY_DESIGN: Final = ("node.reboot", "gpu.slow")
+_POSSIBLY_INTENDED_FAULTS: Final = ("node.reboot", "gpu.slow")
 
 
 def as_open_signs(
@@ -33,7 +33,9 @@ def as_open_signs(
     judged = []
     for incident in found:
         entry = context.messages.named(incident.data.message) if incident.data.message else None
-        is_by_design = incident.fault in _BY_DESIGN or of_slots.issuperset(incident.evidence)
+        is_by_design = incident.fault in _POSSIBLY_INTENDED_FAULTS or of_slots.issuperset(
+            incident.evidence
+        )
         if (
             incident.response != "watch"
             or incident.state != "open"

@@ -19,8 +19,8 @@ _COLOURS: Final = {"restart": "red", "drain": "red", "page": "yellow", "watch": 
 #: Lines of evidence and next steps that are printed; the JSON output has all lines that are kept.
 _LINES_SHOWN: Final = 3
 _STEPS_SHOWN: Final = 3
-#: Files for which a doubt about the answer is printed.
-_DOUBTS_SHOWN: Final = 5
+#: Files for which a caveat about the answer is printed.
+_CAVEATS_SHOWN: Final = 5
 #: Control characters of a log must not reach the terminal.
 _CONTROL: Final = dict.fromkeys([*range(9), *range(10, 32), 127])
 #: Culprits that are parts of machines.
@@ -38,7 +38,7 @@ _FIRST: Final = {
 
 
 def print_answer(answer: Answer, *, show_all: bool) -> None:
-    """Print the findings to standard output, and the doubts about them to standard error."""
+    """Print the findings to standard output, and the caveats about them to standard error."""
     shown = answer.shown(show_all=show_all)
     if not shown and len(answer.jobs) < 2:
         print_harmless(answer.findings)
@@ -50,10 +50,10 @@ def print_answer(answer: Answer, *, show_all: bool) -> None:
     if shown or (answer.file_count and answer.abstention is None):
         _print_summary(shown, answer)
     caveats = answer.doubts()
-    for caveat in caveats[:_DOUBTS_SHOWN]:
+    for caveat in caveats[:_CAVEATS_SHOWN]:
         click.echo(f"outrider: note: {caveat}", err=True)
-    if len(caveats) > _DOUBTS_SHOWN:
-        more = len(caveats) - _DOUBTS_SHOWN
+    if len(caveats) > _CAVEATS_SHOWN:
+        more = len(caveats) - _CAVEATS_SHOWN
         click.echo(f"outrider: note: the same holds for {more} more files", err=True)
 
 

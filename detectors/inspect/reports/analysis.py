@@ -149,7 +149,7 @@ def _with_gpu_count(report: Report, context: Context) -> Report:
 
 
 def _kernel_line_above(text: str) -> str | None:
-    """Return a warning if a line of the kernel stands where a report's command may."""
+    """Return a warning if a line of the kernel is where a report's command may be."""
     for number, line in enumerate(text.split("\n", _LINES_ABOVE_MAX)[:_LINES_ABOVE_MAX], 1):
         if is_kernel_log(line) or begins_as_kernel_message(line):
             return f"line {number} is the kernel's, and was not read: save the log apart"

@@ -39,7 +39,7 @@ def reports_of(fields: Sequence[Field], source: Source) -> list[Report]:
 def by_prompts(
     fields: list[Field], faulty: set[int], text: str, source: Source, context: Context
 ) -> list[Field]:
-    """Name machines by the prompts above their fields, or warn that they are not told apart.
+    """Name machines by the prompts above their fields, or warn that they are ambiguous.
 
     Args:
         faulty: the lines of fields that are not healthy.

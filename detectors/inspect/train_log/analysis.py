@@ -35,14 +35,14 @@ class JobAnalyzer:
 
     def __init__(self) -> None:
         self.has_finished = False
-        self._figures: Figures | None = None
+        self._step_metrics: Figures | None = None
 
     def __call__(self, sources: Sequence[Source], context: Context) -> list[Finding]:
         """Return the findings of the next attempt."""
         captures = [Capture(source) for source in sources]
-        log = _parse(sources, context, self._figures)
+        log = _parse(sources, context, self._step_metrics)
         findings = _find_incidents(log, captures, context)
-        self._figures = log.figures
+        self._step_metrics = log.figures
         self.has_finished = log.end() is End.REACHED
         return findings
 
@@ -55,7 +55,7 @@ def analyze(sources: Sequence[Source], context: Context) -> list[Finding]:
 def _find_incidents(log: TrainingLog, captures: list[Capture], context: Context) -> list[Finding]:
     candidates = find_candidates(log, context)
     findings = rank_candidates(candidates, log, context)
-    findings = _work_back(findings, log, context)
+    findings = _add_preceding_errors(findings, log, context)
     if not (findings or log.episodes or log.figures.has_steps()):  # it is no job's log after all
         findings = [found for capture in captures for found in capture.findings(context)]
     if any(found.severity for found in findings):
@@ -75,7 +75,9 @@ def _parse(sources: Sequence[Source], context: Context, earlier: Figures | None)
     return log
 
 
-def _work_back(findings: list[Finding], log: TrainingLog, context: Context) -> list[Finding]:
+def _add_preceding_errors(
+    findings: list[Finding], log: TrainingLog, context: Context
+) -> list[Finding]:
     """Look above the end of the first process that died, and above the end of the log."""
     findings = with_known_last_words([work_back(found, log) for found in findings], log, context)
     if not any(found.needs_operator for found in findings):

@@ -57,7 +57,7 @@ def outline_log(source: Source, spool: Spool) -> LogOutline:
 
 
 class _BoundaryFinder:
-    """Follows the marks of a file, and notes the first line of each later attempt."""
+    """Follows the markers of a file, and notes the first line of each later attempt."""
 
     def __init__(self, outline: LogOutline) -> None:
         self.boundaries: list[int] = []
@@ -94,7 +94,7 @@ class _BoundaryFinder:
             self._exit = mark
 
     def _boundary(self, marker: Mark) -> int | None:
-        """Return the first line of a new attempt, if a mark proves that one has begun."""
+        """Return the first line of a new attempt, if a marker proves that one has begun."""
         if self._exit is None or marker.line == self._exit.line:
             return None
         if marker.kind == "start":

@@ -51,7 +51,7 @@ class Candidates:
 
     Attributes:
         failures: the causes of its episodes of trouble, and the faults that the kernel reports.
-        tool_reports: what tools such as `nvidia-smi` have said about the machines.
+        tool_reports: what tools such as `nvidia-smi` have reported about the machines.
         wrong_results: what its losses and step times show.
     """
 
@@ -97,7 +97,7 @@ def _find_failures(log: TrainingLog, of_kernel: list[Finding], context: Context)
         elif causes := explain_episode(episode, log, context, host_faults):
             if episode.restarted:
                 causes = [cause.with_data(earlier="before a restart") for cause in causes]
-            failures += [_of_earlier_run(cause, episode, log, context) for cause in causes]
+            failures += [_resolve_if_earlier_run(cause, episode, log, context) for cause in causes]
         elif episode.recovered:
             context.explain(f"the errors from {location} on are dropped: the job continued")
         else:
@@ -124,7 +124,7 @@ def _host_faults(of_kernel: list[Finding]) -> list[Finding]:
     ]
 
 
-def _of_earlier_run(
+def _resolve_if_earlier_run(
     found: Finding, episode: Episode, log: TrainingLog, context: Context
 ) -> Finding:
     """Resolve an error if a later run follows it without a launcher's lines, as in `nohup.out`."""
@@ -179,7 +179,7 @@ def _keep_unread(log: TrainingLog, silent: list[Episode]) -> None:
     """Keep serious lines about which there is no finding.
 
     Args:
-        silent: episodes that ended without progress, and about which there is nothing to say.
+        silent: episodes that ended without progress, and about which there is nothing to report.
     """
     unread = [event for episode in silent for event in episode.records if _is_serious(event)]
     last = log.episodes[-1] if log.episodes else None

@@ -39,7 +39,7 @@ SECONDARY_EXITS: Final = VICTIM_CODES | {0}
 CRASHES: Final = frozenset({-11, -7, -4, -8, 139, 135, 132, 136})
 #: Kinds that are causes without an entry in the catalogue, and how strong they are: 2 names the
 #: cause, 1 only that this rank ended by itself.
-_TIER: Final = {
+_CAUSE_STRENGTH: Final = {
     "pod_pressure": 2,
     "start_failed": 2,
     "port_in_use": 2,
@@ -88,7 +88,7 @@ Evidence = Sequence[EvidenceLine]
 def tier(event: LogRecord) -> int:
     """Return how strongly a record names a cause.
 
-    2: it names the cause; 1: it says that a rank ended by itself; 0: it is a consequence.
+    2: it names the cause; 1: it shows a rank ended by itself; 0: it is a consequence.
     """
     if event.cause is not None:
         return 2
@@ -96,7 +96,7 @@ def tier(event: LogRecord) -> int:
         return 0 if exit_code(event) in SECONDARY_EXITS else 1
     if event.kind == "cancelled":
         return 2 if event.details.kind in ("node_failure", "oom") else 0
-    return _TIER.get(event.kind, 0)
+    return _CAUSE_STRENGTH.get(event.kind, 0)
 
 
 def exit_code(event: LogRecord) -> int | None:
@@ -132,7 +132,7 @@ _PRINTED_EXCEPTION: Final = re.compile(r"[\w.]+(?:Error|Exception)\b")
 def _may_be_caught(event: LogRecord) -> bool:
     """Return whether a record is an exception in a rank's error file, without PyTorch's prefix.
 
-    Such a file has no steps that would show whether the rank went on.
+    Such a file has no steps that would show whether the rank continued.
     """
     file = event.file or ""
     is_own_file = rank_of_file(file) is not None and "err" in file.rpartition("/")[2]
@@ -185,11 +185,11 @@ def first_cause(causes: list[LogRecord]) -> LogRecord:
     return min(strongest, key=lambda event: event.order)
 
 
-def _says_more(event: LogRecord, first: LogRecord) -> bool:
+def _is_more_specific(event: LogRecord, first: LogRecord) -> bool:
     """Return whether a specific message follows a general one of the same rank."""
     if event.cause is None or first.cause is None or event.cause.vagueness >= first.cause.vagueness:
         return False
-    is_near = event.file == first.file and 0 < event.line - first.line <= _LINES_BESIDE
+    is_near = event.file == first.file and 0 < event.line - first.line <= _NEARBY_LINES
     is_own = first.cause.is_catch_all and first.cause.fault == "job.app_error"
     is_open = first.kind != "cuda_error" and not (is_own and first.cause.culprit is None)
     return is_near and is_open and event.record.rank in (None, first.record.rank)
@@ -197,7 +197,7 @@ def _says_more(event: LogRecord, first: LogRecord) -> bool:
 
 def _is_reason_for(event: LogRecord, first: LogRecord) -> bool:
     """Return whether a later record gives the reason for the first one."""
-    if _says_more(event, first):
+    if _is_more_specific(event, first):
         return True
     if event.kind not in _REASONS:
         return False
@@ -206,7 +206,7 @@ def _is_reason_for(event: LogRecord, first: LogRecord) -> bool:
     if first.kind != "exception" or (first.cause and first.cause.fault.startswith("gpu.")):
         return False
     # PyTorch wraps the errors of workers, replicas and scripts, and prints them below its own.
-    is_below = event.file == first.file and 0 < event.line - first.line <= _LINES_BESIDE
+    is_below = event.file == first.file and 0 < event.line - first.line <= _NEARBY_LINES
     is_wrapped = is_below and first.details.type == "RuntimeError"
     is_wrapped = is_wrapped or (first.details.message or "").startswith("Caught ")
     return event.kind == "slurm_oom" or (is_wrapped and event.record.rank == first.record.rank)
@@ -252,7 +252,7 @@ def place(event: LogRecord, episode: Episode, log: TrainingLog, context: Context
 
 
 #: Lines between what happened to a process and where it ran.
-_LINES_BESIDE: Final = 25
+_NEARBY_LINES: Final = 25
 
 
 def _node_beside(event: LogRecord, episode: Episode) -> str | None:
@@ -262,7 +262,7 @@ def _node_beside(event: LogRecord, episode: Episode) -> str | None:
         for other in episode.of("process_place")
         if other.file == event.file
         and other.record.node
-        and abs(other.line - event.line) <= _LINES_BESIDE
+        and abs(other.line - event.line) <= _NEARBY_LINES
     ]
     return min(near, key=lambda other: abs(other.line - event.line)).record.node if near else None
 
@@ -433,7 +433,7 @@ def cause_finding(
         case _:
             if name := _EXIT_OUTCOMES.get(exit_code(event) or 0, ""):
                 return outcome_finding(name, subject, evidence, context, cascade)
-            last = _last_words(event, episode, log)
+            last = _trailing_error(event, episode, log)
             return _plain_exit(event, subject, evidence, last, _other_roots(subject, episode))
 
 
@@ -479,7 +479,7 @@ def _within(entry: Message, outer: Message | None) -> Message:
 
 
 def _vagueness(event: LogRecord) -> float:
-    """Return how little a record says. A wrapper says more only than an unknown exception."""
+    """Return how vague a record is. Only an unknown exception is vaguer than a wrapper."""
     if event.cause is None:
         return inf
     if event.cause.name == "queue_stayed_empty":
@@ -520,7 +520,7 @@ def _chain(first: LogRecord, episode: Episode) -> list[LogRecord]:
         if not is_own or event.line <= first.line:
             continue
         if event.kind == "chained_frame":
-            if event.line - chain[-1].line > _LINES_BESIDE:
+            if event.line - chain[-1].line > _NEARBY_LINES:
                 break
             is_announced = True
         elif event.kind not in FRAMES:
@@ -534,7 +534,7 @@ def _chain(first: LogRecord, episode: Episode) -> list[LogRecord]:
 
 
 def own_words(event: LogRecord) -> str:
-    """Return what a line says, without its prefixes, as a quotation."""
+    """Return a line's message, without its prefixes, as a quotation."""
     details = event.details
     message = details.error or details.message or event.record.text.strip()
     if event.kind == "exception":
@@ -698,15 +698,15 @@ def _with_culprit_of_save(found: Finding, event: LogRecord) -> Finding:
 def _is_in_save(event: LogRecord, episode: Episode) -> bool:
     """Return whether an error comes from a save, by its traceback, or from safetensors.
 
-    The callers of an error of storage may stand below it, in the traceback of what it caused.
+    The callers of an error of storage may appear below it, in the traceback of what it caused.
     """
-    below = _LINES_BESIDE if event.kind == "storage_error" else 0
+    below = _NEARBY_LINES if event.kind == "storage_error" else 0
     text = event.record.text
     is_named = "while serializing" in text or (
         event.kind == "storage_error" and "heckpoint" in text
     )
     return is_named or any(
-        frame.file == event.file and -below < event.line - frame.line <= _LINES_BESIDE
+        frame.file == event.file and -below < event.line - frame.line <= _NEARBY_LINES
         for frame in episode.of("saving_frame")
     )
 
@@ -737,8 +737,8 @@ def _nan(
     )
 
 
-def _last_words(end: LogRecord, episode: Episode, log: TrainingLog) -> EvidenceLine | None:
-    """Return the error that was printed before a rank's exit, where no entry knows it."""
+def _trailing_error(end: LogRecord, episode: Episode, log: TrainingLog) -> EvidenceLine | None:
+    """Return the error that was printed before a rank's exit, where no entry matches it."""
     for event in episode.of("exception", "nccl_error", "teardown"):
         if event.order < end.order and event.details.type not in _LAUNCHER_EXCEPTIONS:
             return event.evidence()

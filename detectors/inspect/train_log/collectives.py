@@ -184,7 +184,7 @@ def _collective_waits(waits: list[LogRecord], log: TrainingLog, context: Context
             rank_groups[name] = rank_groups[name] | record if name in rank_groups else record
     progress = read_records(records)
     names = {name for rank_groups in progress.values() for name in rank_groups}
-    # A log does not say who is in a group: only those that print are known.
+    # A log does not show who is in a group: only those that print are known.
     groups = {
         name: [[rank for rank, rank_groups in progress.items() if name in rank_groups]]
         for name in names
@@ -501,7 +501,7 @@ def find_recovered_errors(episode: Episode, log: TrainingLog, context: Context) 
         return []
     slower = log.figures.slowdown()
     degraded = slower is not None and slower >= SLOWER_RATIO
-    subject = _local_place(serious, context)
+    subject = _local_endpoint(serious, context)
     speed = (
         f" Steps last {slower:.2f} times as long since."
         if degraded and slower
@@ -537,7 +537,7 @@ def _is_bad_event(event: LogRecord) -> bool:
     )
 
 
-def _local_place(events: list[LogRecord], context: Context) -> Subject:
+def _local_endpoint(events: list[LogRecord], context: Context) -> Subject:
     """Return the node, device and port that most lines name on their own side."""
     nic_counts = Counter(
         (event.record.node or context.node, event.details.nic)

@@ -74,7 +74,7 @@ _CUDA_FAILURE_CODES: Final = ("cuda", "UnhandledCudaError")
 #: Seconds that a loader keeps its job waiting, from which it is a stall and no slow batch, where
 #: nothing else is wrong.
 STALL_SECONDS: Final = 120.0
-#: Words by which an error says that another process failed first.
+#: Words by which an error reports that another process failed first.
 _PEER_FAILURE_PATTERN: Final = re.compile(
     r"[Rr]emote|by peer|Broken pipe|ChildFailed|SignalException|aborted"
 )
@@ -168,7 +168,7 @@ def _is_own_failure(found: Finding) -> bool:
 
 
 def _with_reason(found: Finding, episode: Episode, context: Context) -> Finding:
-    """Put NCCL's own reason first, where no entry knows it and the finding names no cause."""
+    """Put NCCL's own reason first, where no entry matches it and the finding names no cause."""
     has_entry = _is_of_a_line(found, context)
     if not (found.is_vague or (found.fault == "job.start_failed" and not has_entry)):
         return found
@@ -182,7 +182,7 @@ def _with_reason(found: Finding, episode: Episode, context: Context) -> Finding:
         needs_log = is_of_nccl and found.fault == "job.rank_exit" and not is_asked
         return replace(found, next_steps=(_ASK_NCCL, *found.next_steps)) if needs_log else found
     reason = reasons[0]
-    # PyTorch prints NCCL's reason below its own exception, which says nothing more.
+    # PyTorch prints NCCL's reason below its own exception, which adds nothing.
     first = _first(found, episode)
     is_wrapper = first.kind == "exception" and "NCCL error" in first.record.text
     evidence = tuple(dict.fromkeys((reason.evidence(), *found.evidence)))
@@ -261,7 +261,7 @@ def _by_cause(
 def _survived(
     episode: Episode, trouble: list[LogRecord], log: TrainingLog, context: Context
 ) -> Finding | None:
-    """Return findings about trouble after which the job went on.
+    """Return findings about trouble after which the job continued.
 
     A link may need a look, all else is only recorded.
     """
@@ -339,7 +339,7 @@ def _find_fatal_cause(
         return cause_finding(first_cause(signalled), episode, log, context)
     if transport is not None and (broken or not sure):
         return transport
-    # A launcher's report of exit code 1 says less than the error before it.
+    # A launcher's report of exit code 1 is less specific than the error before it.
     is_plain_exit = not sure and all(exit_code(event) == 1 for event in causes)
     if is_plain_exit and (setup := _failed_setup(episode, log, context)):
         return setup

@@ -27,7 +27,7 @@ _ACCURACY: Final = re.compile(
     r"(\d{1,2}\.\d{1,18})( ?%)?"
 )
 #: The best loss so far, and that in a progress bar, are of earlier weights.
-_OF_EARLIER_WEIGHTS: Final = re.compile(r"best|lowest|(?<![a-z])m(?:in|ax)(?![a-z])|prev|%\|")
+_STALE_LOSS_PATTERN: Final = re.compile(r"best|lowest|(?<![a-z])m(?:in|ax)(?![a-z])|prev|%\|")
 _NO_LETTERS: Final = re.compile(r"[^a-z]+")
 
 
@@ -45,7 +45,7 @@ def read_result(record: Record) -> Result | None:
     if match := _LOSS.search(words):
         words = words[: match.start(1)]
         loss = float(match[1])
-    if type(loss) is not float or _OF_EARLIER_WEIGHTS.search(words):
+    if type(loss) is not float or _STALE_LOSS_PATTERN.search(words):
         return None
     return Result(_NO_LETTERS.sub("", words), loss)
 
@@ -57,7 +57,7 @@ def read_accuracy(record: Record) -> Result | None:
     """
     words = record.text.lower()
     match = _ACCURACY.search(words) if "acc" in words else None
-    if match is None or _OF_EARLIER_WEIGHTS.search(words, 0, match.start(1)):
+    if match is None or _STALE_LOSS_PATTERN.search(words, 0, match.start(1)):
         return None
     share = float(match[1]) / (100 if match[2] or float(match[1]) > 1 else 1)
     kind = _NO_LETTERS.sub("", words[: match.start(1)])

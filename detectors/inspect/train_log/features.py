@@ -13,7 +13,9 @@ from outrider.catalogue.libraries import TrainingFeature, libraries
 from outrider.parsers.training.tracebacks import TracebackFrame
 
 #: Frames through which a part's own calls pass.
-_PASSING: Final = re.compile(r"/torch/(?:_ops|_tensor|nn/modules/module|utils/_\w+)\.py")
+_PASS_THROUGH_FRAME_PATTERN: Final = re.compile(
+    r"/torch/(?:_ops|_tensor|nn/modules/module|utils/_\w+)\.py"
+)
 
 
 def advice_on_feature(frames: Sequence[TracebackFrame]) -> tuple[str, ...]:
@@ -24,7 +26,7 @@ def advice_on_feature(frames: Sequence[TracebackFrame]) -> tuple[str, ...]:
             f"It was raised while {package} was imported: install a version of it that fits this "
             "Python and the packages that it uses.",
         )
-    raising = [frame for frame in frames if not _PASSING.search(frame.path)][:1]
+    raising = [frame for frame in frames if not _PASS_THROUGH_FRAME_PATTERN.search(frame.path)][:1]
     # Trainers such as Megatron-LM run from their source, where they look like the program's own.
     loading = [frame for frame in frames if frame.function == "load_checkpoint"]
     known = libraries()

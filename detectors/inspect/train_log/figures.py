@@ -59,7 +59,7 @@ _STEPS: Final = {
     "spike": ("See whether the loss comes back; if not, resume from a snapshot before the jump.",),
     "trend": ("Compare with the validation loss, or with a run that is known to be good.",),
 }
-#: Which fault explains the others: one spoiled run shows in several figures.
+#: Which fault explains the others: one corrupted run shows in several metrics.
 ORDER: Final = (
     "job.loss_nan",
     "gpu.sdc",
@@ -68,7 +68,7 @@ ORDER: Final = (
     "job.loss_stagnant",
     "job.straggler",
 )
-#: Ranks of a job of which the site says nothing; figures of higher ones are taken for the whole
+#: Ranks of a job that the site does not describe; metrics of higher ones are taken for the whole
 #: job's.
 RANKS_MAX: Final = 4096
 #: Files whose step lines are analyzed separately; further ones are analyzed with the last.
@@ -90,8 +90,8 @@ class Figures:
     """The step lines of all files of a log.
 
     Args:
-        context: what the site knows of the job.
-        source: of their signals; `log` says that figures may be rounded.
+        context: the site's facts about the job.
+        source: of their signals; `log` means that metrics may be rounded.
         earlier: those of the attempt before.
     """
 
@@ -114,7 +114,9 @@ class Figures:
             if self.bad_evaluation is None and _is_bad(loss):
                 self.bad_evaluation = _line(record, line, file)
             elif (bad := self.bad_evaluation) is not None and not _is_bad(loss):
-                is_same = bad.file == file and _words(bad.text) == _words(record.text)
+                is_same = bad.file == file and _words_before_loss(bad.text) == _words_before_loss(
+                    record.text
+                )
                 self.bad_evaluation = None if is_same else bad
             self.result(record, file)
             return
@@ -196,7 +198,7 @@ class Figures:
         return (stamps[-1], gaps[len(gaps) // 2]) if len(stamps) >= 3 and gaps else None
 
     def healthy_after(self, line: int) -> bool:
-        """Return whether a step line follows `line`, and the figures are good."""
+        """Return whether a step line follows `line`, and the metrics are good."""
         return any(lines.last_line > line and not lines.is_bad() for lines in self._files.values())
 
     def findings(self, end: End) -> list[Finding]:
@@ -248,7 +250,7 @@ class StepLines:
         self.printers: set[int | None] = set()
         self.bad_ranks: set[int | None] = set()
         self._newest: deque[tuple[Record, int, str | None]] = deque(maxlen=BLOCK_REPORTS)
-        self._marks = StageMarks()
+        self._stage_markers = StageMarks()
         #: The stage that the last step line named, and whether the next one begins another.
         self._stage_number: int | None = None
         self._is_new_stage = False
@@ -328,7 +330,7 @@ class StepLines:
             self._has_epoch_0 |= epoch is not None and int(epoch[1]) == 0
         if step is None:
             step = last + 1
-            self._is_new_stage |= self._marks.counts_epochs_again(record.text)
+            self._is_new_stage |= self._stage_markers.counts_epochs_again(record.text)
         if found.stage is not None and found.stage != self._stage_number:
             self._stage_number = found.stage
             self._is_new_stage = True
@@ -400,7 +402,9 @@ class StepLines:
             for record in others
             if record.step and record.step.figures.loss is not UNSET
         ]
-        return bool(usual) and any(word not in usual[-1].lower() for word in _words(last.text))
+        return bool(usual) and any(
+            word not in usual[-1].lower() for word in _words_before_loss(last.text)
+        )
 
     def _has_rate_faded(self, record: Record) -> bool:
         """Return whether a learning rate of 0 has only fallen below the last printed digit."""
@@ -431,7 +435,7 @@ class StepLines:
             is_new = vote.key not in self._votes
             is_baseless = self._is_unannounced or vote.verdict is Verdict.CLEAR
             if not (vote.fault == "job.resume_mismatch" and is_new and is_baseless):
-                self._votes[vote.key] = self._in_own_words(vote)
+                self._votes[vote.key] = self._reword_for_log(vote)
                 self._voted_t[vote.key] = t
 
     def _dismiss(self, vote: Vote) -> bool:
@@ -446,7 +450,7 @@ class StepLines:
             return True
         return False
 
-    def _in_own_words(self, vote: Vote) -> Vote:
+    def _reword_for_log(self, vote: Vote) -> Vote:
         """Return a vote that speaks of no attempt unless the log has announced one."""
         if self._is_unannounced and vote.verdict is Verdict.CLEAR and "in attempt" in vote.reason:
             why = "the steps count from the start again, as in another epoch or run"
@@ -514,7 +518,7 @@ class StepLines:
 
     def heading(self, record: Record) -> None:
         """See `Figures.heading`."""
-        self._is_new_stage |= self._marks.is_new(record)
+        self._is_new_stage |= self._stage_markers.is_new(record)
 
     def _next_stage(self) -> None:
         """Begin another stage with the next step. It explains no divergence that came before it."""
@@ -644,7 +648,7 @@ def is_of_last_epoch(text: str) -> bool:
 
 
 def _next_steps(vote: Vote) -> tuple[str, ...]:
-    """Return what to do about a file's finding; a site's own commands know nothing of it."""
+    """Return what to do about a file's finding; a site's own commands have no record of it."""
     if steps := _STEPS.get(vote.reason_code or "") or _STEPS.get(vote.fault):
         return steps
     return tuple(
@@ -657,7 +661,7 @@ def _is_bad(loss: Figure) -> bool:
     return type(loss) is float and not math.isfinite(loss)
 
 
-def _words(text: str) -> list[str]:
+def _words_before_loss(text: str) -> list[str]:
     """Return the words of a line up to its loss, which tell evaluations apart."""
     return re.findall(r"[a-z]+", text.lower().partition("loss")[0])
 

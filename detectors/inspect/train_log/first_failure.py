@@ -80,7 +80,7 @@ def _with_last_errors(
     if not errors:
         return found
     is_own = _is_printed_by(errors[0], found.subject) and found.fault == "job.rank_exit"
-    # The usual reason for such a death says less than what the process itself has printed.
+    # The usual reason for such a death is less specific than what the process itself has printed.
     why = f"{found.headline}." if is_own and found.decisive else found.explanation
     return replace(
         found,

@@ -47,7 +47,7 @@ def exception_of(frame: TracebackFrame) -> str | None:
 
 
 def own_advice(message: str) -> tuple[str, ...]:
-    """Return the sentence in which an exception says how to avoid it, as a quotation."""
+    """Return the sentence in which an exception explains how to avoid it, as a quotation."""
     found = _INSTRUCTION.search(message)
     return (f'Follow the message itself: "{found["said"].strip()}"',) if found else ()
 
@@ -56,7 +56,7 @@ def advice_on_packages(frames: Sequence[TracebackFrame]) -> tuple[str, ...]:
     """Return what to check if an installed package raised the exception."""
     if not frames or not (package := frames[0].package):
         return ()
-    # PyTorch stands between any two modules of a model.
+    # PyTorch has frames between any two modules of a model.
     callers = (
         frame for frame in frames if frame.is_own or frame.package not in (package, "", "torch")
     )

@@ -129,7 +129,7 @@ def _have_a_gap(outlines: list[LogOutline]) -> bool:
 
 
 def _attempts(files: list[_File]) -> list[Attempt]:
-    """Return a job's attempts. Each file's last part, if nothing says more, is of the newest."""
+    """Return a job's attempts. Each file's last part, without other evidence, is of the newest."""
     numbers = sorted({file.attempt for file in files if file.attempt is not None}, reverse=True)
     ages = {number: age for age, number in enumerate(numbers)}
     by_age: dict[int, list[Source]] = defaultdict(list)

@@ -40,7 +40,7 @@ def uncaught_error(first: LogRecord, episode: Episode, log: TrainingLog) -> LogR
     That is an error of a device, or the one that ended a rank if the job had worked on. PyTorch
     puts `[rankN]:` before an exception that nothing caught.
     """
-    if broken := _of_a_device(first, episode):
+    if broken := _later_device_error(first, episode):
         return broken
     if first.kind != "exception" or first.record.rank is not None or not _is_of_program(first):
         return None
@@ -60,7 +60,7 @@ def uncaught_error(first: LogRecord, episode: Episode, log: TrainingLog) -> LogR
     return last if has_worked else None
 
 
-def _of_a_device(first: LogRecord, episode: Episode) -> LogRecord | None:
+def _later_device_error(first: LogRecord, episode: Episode) -> LogRecord | None:
     """Return a later error of a disk or a GPU that a program's exception cannot have caused.
 
     Only the rank's own GPU counts: the kernels of other ranks fail when their peer's memory goes.

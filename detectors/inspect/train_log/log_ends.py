@@ -33,18 +33,22 @@ _FULL_BAR: Final = re.compile(
 #: Python's resource tracker prints this when all processes that it served have gone.
 _LEAKED: Final = re.compile(r"_tracker: There appear to be \d{1,9} leaked (?:semaphore|shared_mem)")
 #: A step of the Trainer of transformers, which prints a summary at every regular end.
-_OF_TRAINER: Final = re.compile(r"\{'loss': .{1,900}'learning_rate': .{1,900}'epoch': ")
-_OF_STOPS: Final = frozenset({"elastic_closing", "launcher_end"})
-_AFTER_THE_END: Final = " The training had ended before that: check that its outputs are complete."
+_HF_TRAINER_STEP_PATTERN: Final = re.compile(
+    r"\{'loss': .{1,900}'learning_rate': .{1,900}'epoch': "
+)
+_LAUNCHER_STOP_KINDS: Final = frozenset({"elastic_closing", "launcher_end"})
+_AFTER_TRAINING_TEXT: Final = (
+    " The training had ended before that: check that its outputs are complete."
+)
 
 
 def with_fatal_signal(found: list[Finding], log: TrainingLog, context: Context) -> list[Finding]:
-    """Add the signal with which a log ends, unless the job was told to stop or reached its goal."""
+    """Add the signal that ends a log, unless the job was asked to stop or reached its goal."""
     last = log.episodes[-1] if log.episodes else None
     is_ordered = (
         last and not last.recovered and any(event.kind != "done" for event in last.of(*PLANS))
     )
-    # Lines that could not be read say more than the signal that follows them.
+    # Lines that could not be read are more informative than the signal that follows them.
     if is_ordered or log.success is not None or log.sources[0].unread.job.count:
         return found
     for source in log.sources:
@@ -52,7 +56,7 @@ def with_fatal_signal(found: list[Finding], log: TrainingLog, context: Context) 
             continue
         signal, line = end
         name = SIGNAL_OUTCOMES.get(signal, "rank_aborted")
-        more = _AFTER_THE_END if log.has_ended_well() else ""
+        more = _AFTER_TRAINING_TEXT if log.has_ended_well() else ""
         subject = context.rank_subject(origin(line.text).rank)
         ended = outcome_finding(name, subject, [line], context, more)
         ended = hangup_finding(line, context) if signal == Signals.SIGHUP else work_back(ended, log)
@@ -90,7 +94,7 @@ def find_silent_exit(log: TrainingLog, context: Context) -> list[Finding]:
     else:
         return []
     if any(unknown_of_job(source, log.messages) for source in log.sources):
-        return []  # those lines are quoted, and say more
+        return []  # those lines are quoted, and show more
     return [
         finding(
             "job.rank_exit",
@@ -109,7 +113,7 @@ def find_silent_exit(log: TrainingLog, context: Context) -> list[Finding]:
 def _stop_by_launcher(log: TrainingLog) -> EvidenceLine | None:
     """Return the line in which torchrun or srun stops ranks, if a log ends with nothing else."""
     last = log.episodes[-1] if log.episodes else None
-    if last is None or last.recovered or not last.counts.keys() <= _OF_STOPS:
+    if last is None or last.recovered or not last.counts.keys() <= _LAUNCHER_STOP_KINDS:
         return None
     return last.records[0].evidence()
 
@@ -133,7 +137,7 @@ def _leak_after_steps(log: TrainingLog) -> EvidenceLine | None:
     number, text = leak
     step = log.last_progress_in(source)
     above = next((line for at, line in last if at < number), "")
-    is_of_trainer = _OF_TRAINER.search(above[:LINE_CHARS_MAX]) is not None
+    is_of_trainer = _HF_TRAINER_STEP_PATTERN.search(above[:LINE_CHARS_MAX]) is not None
     if step > number or not (is_of_trainer or (last[-1][0] <= step and log.has_work_left())):
         return None
     return EvidenceLine(line=number, text=text[-LINE_CHARS_MAX:].strip(), file=source.file)

@@ -17,21 +17,22 @@ from detectors.inspect.findings import Finding
 
 #: Losses whose median is a level.
 LEVEL_REPORTS: Final = 16
-#: A run that gives back less than this share of its loss's fall has kept what it has learnt.
+#: A run that loses less than this share of its loss's fall has kept what it has learnt.
 LOST_SHARE_MAX: Final = 0.25
 #: A loss below this share of its first value has fitted its data, and may be rounded to 0.
 FITTED_SHARE: Final = 0.005
 #: Healed spikes from which another one of their height is the noise of batches.
 USUAL_SPIKES: Final = 3
-#: Levels whose median the run has held, and the fewest of a run in which a dip is told from a fall.
+#: Levels whose median the run has held, and the fewest of a run in which a dip is distinguished
+#: from a fall.
 HELD_LEVELS: Final = 5
 LONG_RUN_LEVELS: Final = 20
 #: Reasons of votes that take another sign for a NaN.
 _INFERRED_NAN: Final = ("zero", "loss_missing")
-_KEEP_THE_BETTER: Final = (
+_COMPARE_SNAPSHOTS_ADVICE: Final = (
     "Evaluate the last snapshot and one from before the rise, and keep the better."
 )
-_WENT_ON: Final = "The run went on to its last step"
+_RUN_CONTINUED_TEXT: Final = "The run went on to its last step"
 
 
 class End(Enum):
@@ -131,7 +132,9 @@ def in_hindsight(found: Finding, end: End) -> Finding:
         return found
     is_healed = found.state == "resolved" and found.fault in ("job.loss_spike", "job.loss_stagnant")
     if end is End.REACHED and (is_healed or found.fault in ("job.loss_stagnant", "job.straggler")):
-        return replace(found, response="ignore", explanation=f"{found.explanation} {_WENT_ON}.")
+        return replace(
+            found, response="ignore", explanation=f"{found.explanation} {_RUN_CONTINUED_TEXT}."
+        )
     return replace(found, response="ignore") if is_healed else found
 
 
@@ -143,17 +146,17 @@ def at_the_end(found: Finding, levels: Levels, last: float) -> Finding:
     is_rise = found.fault == "job.loss_spike"
     has_paged = found.response == "page"
     if not levels.keeps_most(last):
-        why = f"{found.explanation} {_WENT_ON}, but its last weights may be of no use."
-        steps = (_KEEP_THE_BETTER, *found.next_steps) if is_rise else found.next_steps
+        why = f"{found.explanation} {_RUN_CONTINUED_TEXT}, but its last weights may be of no use."
+        steps = (_COMPARE_SNAPSHOTS_ADVICE, *found.next_steps) if is_rise else found.next_steps
     else:
         kept = (
-            f"{_WENT_ON}, and has kept most of the fall of its loss: "
+            f"{_RUN_CONTINUED_TEXT}, and has kept most of the fall of its loss: "
             f"from {levels.first:.4g} to {last:.4g}."
         )
         if not (is_rise and has_paged):
             return _note(found, kept)
         why = f"{found.explanation} {kept}"
-        steps = (_KEEP_THE_BETTER,)
+        steps = (_COMPARE_SNAPSHOTS_ADVICE,)
     return replace(
         found,
         explanation=why,

@@ -30,7 +30,7 @@ _PID: Final = re.compile(
     r"(?:Killed process |task \S{1,40}?:|pid=|\[(?=\d{1,9}\]: segfault))(\d{1,9})"
 )
 #: Faults with which no job starts on a GPU. One that has trained to its end did not need the tool.
-_OF_TOOLS: Final = ("gpu.missing", "node.driver_mismatch")
+_START_BLOCKING_FAULTS: Final = ("gpu.missing", "node.driver_mismatch")
 #: Characters of a message that show whether it is the copy of another.
 _SAME_CHARS: Final = 48
 
@@ -124,6 +124,6 @@ def _rank_hit(
 
 def is_refuted(found: Finding, log: TrainingLog) -> bool:
     """Return whether a tool found no usable driver before a run that then ended well."""
-    if found.fault not in _OF_TOOLS or not log.has_ended_well():
+    if found.fault not in _START_BLOCKING_FAULTS or not log.has_ended_well():
         return False
     return all(log.trains_after(line) and "NVRM" not in line.text for line in found.evidence)

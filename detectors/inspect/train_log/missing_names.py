@@ -23,13 +23,22 @@ _NO_KEYWORD: Final = re.compile(
 #: The classes that libraries add with every model that they support.
 _MODEL_CLASS: Final = re.compile(r"[A-Z]\w+(?:For[A-Z]\w+|Config|Processor|Model|Pipeline)")
 #: Functions that only pass on a look-up or a call.
-_PASSING: Final = re.compile(r"__getattr__|getattr|import_module|.*(?:wrap|decorat|call_impl).*")
+_PASS_THROUGH_FUNCTION_PATTERN: Final = re.compile(
+    r"__getattr__|getattr|import_module|.*(?:wrap|decorat|call_impl).*"
+)
 
 
 def advice_on_names(message: str, frames: Sequence[TracebackFrame]) -> tuple[str, ...]:
     """Return which package lacks a name and which code wants it; nothing for other errors."""
     callers = (frame for frame in frames if frame.is_own or frame.package)
-    caller = next((frame for frame in callers if not _PASSING.fullmatch(frame.function)), None)
+    caller = next(
+        (
+            frame
+            for frame in callers
+            if not _PASS_THROUGH_FUNCTION_PATTERN.fullmatch(frame.function)
+        ),
+        None,
+    )
     user = _user(caller)
     if found := next(filter(None, (pattern.search(message) for pattern in _NOT_IN_MODULE)), None):
         return (_not_in_module(found, user),)

@@ -30,9 +30,9 @@ PLANS: Final = frozenset(
 )
 #: Notices that may also be sent because a job is already broken: a cause that follows at once still
 #: counts.
-_WEAK: Final = frozenset({"signal_received", "done", "reclaim"})
+_WEAK_NOTICES: Final = frozenset({"signal_received", "done", "reclaim"})
 #: Kinds of cancellations that nobody is known to have asked for -> their entries.
-_UNASKED: Final = {
+_UNREQUESTED_CANCELLATIONS: Final = {
     "task_failure": "slurm_task_failed",
     "unknown_reason": "slurm_reason_not_known",
 }
@@ -40,8 +40,12 @@ _UNASKED: Final = {
 #: stopped.
 SILENT_GAPS: Final = 20
 SILENT_SECONDS_MIN: Final = 1800.0
-_SPOT: Final = re.compile(r"\b(?:spot|preemptible) (?:vm|instance|node)", re.IGNORECASE)
-_OF_TEARDOWN: Final = re.compile(r"what\(\): |NCCL|driver shutting down|DataLoader worker|to GCS")
+_SPOT_INSTANCE_PATTERN: Final = re.compile(
+    r"\b(?:spot|preemptible) (?:vm|instance|node)", re.IGNORECASE
+)
+_TEARDOWN_PATTERN: Final = re.compile(
+    r"what\(\): |NCCL|driver shutting down|DataLoader worker|to GCS"
+)
 _WORDS: Final = {
     "time_limit": "its time limit was reached; raise --time, or save and requeue it before",
     "preempted": "it was preempted",
@@ -107,14 +111,16 @@ def find_planned_stop(
         return None
     if not strong and _step_cancel(plan) and any(_is_own_end(event, plans) for event in causes):
         return None
-    if _follows_complaint(plan, log):
+    if _follows_error_report(plan, log):
         return None
-    unasked = next((event for event in plans if event.details.kind in _UNASKED), None)
+    unasked = next(
+        (event for event in plans if event.details.kind in _UNREQUESTED_CANCELLATIONS), None
+    )
     if unasked and not (strong and is_before(strong[0], unasked)):
         if any(exit_code(event) not in (-9, 137) for event in causes):
             return None
         lines = [event.evidence() for event in (unasked, *trouble[:3])]
-        name = _UNASKED[unasked.details.kind or ""]
+        name = _UNREQUESTED_CANCELLATIONS[unasked.details.kind or ""]
         return outcome_finding(name, context.job_subject, lines, context)
     if silent := _silent_before(plan, log, context):
         return silent
@@ -125,7 +131,9 @@ def find_planned_stop(
             "job.dataloader_stall", context.job_subject, why, evidence=lines, response="watch"
         )
     notices = [
-        event for event in plans if event.kind == "reclaim" or _SPOT.search(event.record.text)
+        event
+        for event in plans
+        if event.kind == "reclaim" or _SPOT_INSTANCE_PATTERN.search(event.record.text)
     ]
     if notices and not any(
         event.kind == "saved" and event.order > plan.order for event in log.progress
@@ -184,7 +192,9 @@ def _after_the_end(
     own = [
         event
         for event in causes
-        if event.cause and event.kind != "segfault" and not _OF_TEARDOWN.search(event.record.text)
+        if event.cause
+        and event.kind != "segfault"
+        and not _TEARDOWN_PATTERN.search(event.record.text)
     ]
     was_killed = any(exit_code(event) in (-9, 137) for event in causes)
     if (
@@ -210,8 +220,8 @@ def _is_later_start(cause: LogRecord, plan: LogRecord) -> bool:
 def _is_strong(plan: LogRecord) -> bool:
     # The kubelet stops a container for any reason, an eviction too.
     is_reported_stop = "Stopping container" in plan.record.text
-    is_asked = plan.details.kind not in _UNASKED and not _step_cancel(plan)
-    return plan.kind not in _WEAK and is_asked and not is_reported_stop
+    is_asked = plan.details.kind not in _UNREQUESTED_CANCELLATIONS and not _step_cancel(plan)
+    return plan.kind not in _WEAK_NOTICES and is_asked and not is_reported_stop
 
 
 def _step_cancel(plan: LogRecord) -> bool:
@@ -237,14 +247,14 @@ def _is_own_end(cause: LogRecord, plans: list[LogRecord]) -> bool:
     return exit_code(cause) not in (None, -9, 137) and (is_crash(cause) or not was_handled)
 
 
-def _follows_complaint(plan: LogRecord, log: TrainingLog) -> bool:
-    """Return whether a job was cancelled right after it had said that it failed.
+def _follows_error_report(plan: LogRecord, log: TrainingLog) -> bool:
+    """Return whether a job was cancelled right after it had logged that it failed.
 
     A time limit or a preemption comes at any moment, so only a fatal line counts before those.
     """
     if plan.kind != "cancelled":
         return False
-    has_reason = plan.details.kind not in ("cancelled", *_UNASKED)
+    has_reason = plan.details.kind not in ("cancelled", *_UNREQUESTED_CANCELLATIONS)
     return any(
         (says_fatal(line.text) and is_own_failure(line.text))
         or (not has_reason and entry_of_last_words(line.text, log.messages))

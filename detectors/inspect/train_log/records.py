@@ -51,8 +51,8 @@ EPISODES_MAX: Final = 200
 #: Ranks, and nodes with their addresses, that are remembered.
 RANKS_MAX = 200_000
 NODES_MAX = 50_000
-#: Step lines with growing step after the last sign of trouble that prove that the job goes on. One
-#: alone may be a line that was printed late.
+#: Step lines with growing step after the last sign of trouble that prove that the job continues.
+#: One alone may be a line that was printed late.
 STEPS_TO_RECOVER: Final = 2
 #: The same for losses without a growing step, of which one step or epoch may print several.
 LOSSES_TO_RECOVER: Final = 10
@@ -92,7 +92,7 @@ RESULTS: Final = frozenset(
         "replica_mismatch",
     }
 )
-#: Kinds that say where in the program an error below them occurred.
+#: Kinds that show where in the program an error below them occurred.
 FRAMES: Final = frozenset(
     {"saving_frame", "starting_frame", "connecting_frame", "waiting_frame", "chained_frame"}
 )
@@ -118,7 +118,7 @@ FATAL: Final = frozenset(
 )
 
 #: Kinds that do not show whether a job is well.
-_SAY_NOTHING: Final = FRAMES | {
+_NEUTRAL_KINDS: Final = FRAMES | {
     "address",
     "process_place",
     "absent_rank",
@@ -128,10 +128,10 @@ _SAY_NOTHING: Final = FRAMES | {
 }
 
 #: Kinds that are found by the text of an errno, which libraries also log when they try something.
-_OF_SYSTEM_CALLS: Final = ("storage_error", "host_oom", "port_in_use", "peer_connect", "cause")
+_ERRNO_KINDS: Final = ("storage_error", "host_oom", "port_in_use", "peer_connect", "cause")
 #: Messages that are the driver's whatever is before them; others have rules as ranks' lines.
 _DRIVER_MESSAGES: Final = ("NVRM: ", "nvidia-nvswitch", "amdgpu ", "infiniband ")
-#: What always matters in a job's log, also where no rule knows the rest of the line.
+#: What always matters in a job's log, also where no rule matches the rest of the line.
 _SERIOUS_WORDS: Final = (
     b"Traceback (most recent call last)",
     b"NCCL ERROR",
@@ -145,7 +145,7 @@ _SERIOUS: Final = re.compile(
 )
 #: A collector's host tag before a kernel record: `[gn-7] [123.4] ..`, `gn-7: [123.4] ..`.
 _HOST_BEFORE: Final = re.compile(r"\[?([A-Za-z][\w.-]{0,62})\]?:? +(?=[\[<\d])")
-#: A collector that says who wrote the line: `[gn-7] kernel: NVRM: ..`, `2026-06-11 03:12:40 gn-7
+#: A collector that records who wrote the line: `[gn-7] kernel: NVRM: ..`, `2026-06-11 03:12:40 gn-7
 #: kernel: [123.4] ..`.
 _KERNEL_TAG: Final = re.compile(
     r"(?:\[?\d{4}-\d\d-\d\d[T ][\d:.,]{8,15}(?:Z|[+-]\d\d:?\d\d)?\]? +)?"
@@ -159,7 +159,7 @@ _RANK_IN_NAME: Final = re.compile(
     r"rank[_.-]?(\d{1,7})(?!\d)[^/]*$|/attempt_\d+/(\d{1,7})/std(?:err|out)[^/]*$"
 )
 #: Keras ends each epoch with the same count. It flushes its output, so no such line comes late.
-_OF_KERAS: Final = re.compile(r" \d{1,6}s(?: \d{1,6}[mu]?s/(?:step|sample))? - ")
+_KERAS_EPOCH_END_PATTERN: Final = re.compile(r" \d{1,6}s(?: \d{1,6}[mu]?s/(?:step|sample))? - ")
 _EPOCH_OF: Final = re.compile(r"(?i)\bepoch\W{0,4}(\d{1,9}) ?/ ?(\d{1,9})")
 #: detectron2 reports its training time after an exception too.
 _AFTER_ANY_END: Final = " on hooks)"
@@ -168,17 +168,24 @@ _UNCAUGHT: Final = re.compile(r"\[rank\d{1,7}\]: [\w.]{1,200}(?:Error|Exception)
 _STRAYS_MAX: Final = 20_000
 _EPOCH_LINES_MAX: Final = 2000
 #: Classes of faults that matter wherever in a program they are met.
-_OF_PARTS: Final = ("gpu.", "node.", "nic.", "link.", "storage.", "job.snapshot_failed")
+_INFRASTRUCTURE_FAULTS: Final = (
+    "gpu.",
+    "node.",
+    "nic.",
+    "link.",
+    "storage.",
+    "job.snapshot_failed",
+)
 
 
 class LogRecord(msgspec.Struct, gc=False):
-    """One record with its place in a log.
+    """One record with its location in a log.
 
     `at`: seconds of its own stamp, or of the last stamp before it in the same file, or None.
     `root_at`: torchrun lists this exit as `Root Cause`, with that time; infinite without one.
     `is_later_failure`: it lists this exit among the other failures.
     `frames`: those of the traceback that it ends, the innermost first.
-    `is_ignored`: it is in a traceback that Python says it has ignored.
+    `is_ignored`: it is in a traceback that Python reports as ignored.
     """
 
     line: int
@@ -198,7 +205,7 @@ class LogRecord(msgspec.Struct, gc=False):
 
     @property
     def details(self) -> Details:
-        """What the line says."""
+        """The message of the line."""
         return self.record.details
 
     @property
@@ -215,7 +222,9 @@ class LogRecord(msgspec.Struct, gc=False):
     @property
     def is_of_a_part(self) -> bool:
         """Whether it names a fault of hardware or storage, or a failed save."""
-        return self.cause is not None and (self.cause.fault or "").startswith(_OF_PARTS)
+        return self.cause is not None and (self.cause.fault or "").startswith(
+            _INFRASTRUCTURE_FAULTS
+        )
 
     def evidence(self) -> EvidenceLine:
         """Return the line as evidence."""
@@ -288,7 +297,7 @@ class TrainingLog:
     #: The newest overflows that name their loss scale, and the reports of progress since the last.
     overflows: deque[LogRecord] = field(default_factory=lambda: deque(maxlen=KEEP_OF_A_KIND))
     losses_since_overflow: int = 0
-    #: The newest result of an epoch, or the script's last words, unless a step has followed it.
+    #: The newest result of an epoch, or the script's final message, unless a step has followed it.
     last_epoch: LogRecord | None = None
     #: How many records it has.
     records: int = 0
@@ -302,7 +311,7 @@ class TrainingLog:
     def has_ended_well(self) -> bool:
         """Return whether the run has made its last step, or has printed its regular end."""
         has_finish_line = bool(self.episodes) and bool(self.episodes[-1].of("finished"))
-        if has_finish_line or self._says_only_done():
+        if has_finish_line or self._only_done_follows():
             return True
         if self.figures.has_made_last_step() and not any(map(_has_keras_epochs_left, self.sources)):
             return True
@@ -313,7 +322,7 @@ class TrainingLog:
         return (is_last or self.has_own_end) and all(episode.recovered for episode in self.episodes)
 
     def end(self) -> End:
-        """Return how far the run has come. That judges its figures, and excuses no error."""
+        """Return how far the run has come. That judges its metrics, and excuses no error."""
         if self.has_ended_well():
             return End.REACHED
         if not all(episode.recovered for episode in self.episodes):
@@ -356,12 +365,12 @@ class TrainingLog:
         is_last = episode is self.episodes[-1] and not episode.is_at_start
         return is_near and is_last and len(self.sources) == 1 and not self.has_ended_well()
 
-    def _says_only_done(self) -> bool:
+    def _only_done_follows(self) -> bool:
         """Return whether a script's own `Training finished` is all that follows the last step."""
         last = self.episodes[-1] if self.episodes else None
         if last is None or last.recovered or set(last.counts) != {"done"}:
             return False
-        # Megatron is "exiting program" when its time is up, and goes on in the next job.
+        # Megatron is "exiting program" when its time is up, and continues in the next job.
         return not any("exiting program" in event.record.text for event in last.records)
 
     def node_at(self, address: str, context: Context) -> str | None:
@@ -392,7 +401,7 @@ def read_log(
     """Read all sources: each in its own order, several merged by their stamps.
 
     Args:
-        earlier: the figures of the attempt before, from which this one may resume.
+        earlier: the metrics of the attempt before, from which this one may resume.
     """
     log = TrainingLog(Figures(context, earlier=earlier), sources, context.messages)
     years = [_year_in(source) for source in sources]
@@ -508,7 +517,7 @@ class _Builder:
         """Return whether a record reports an error that did not end its process."""
         if event.kind == "ignored_traceback":
             return True
-        if event.kind in _OF_SYSTEM_CALLS and " DEBUG " in event.record.text:
+        if event.kind in _ERRNO_KINDS and " DEBUG " in event.record.text:
             return True
         if event.kind == "ignored_exception":
             self._log.unread.clear()  # the first line of its traceback
@@ -523,7 +532,7 @@ class _Builder:
         if step == self._last_step:
             if found.is_bare_count and step == found.figures.total:  # each epoch's last batch
                 self._further_loss()
-                if text != self._last_progress and _OF_KERAS.search(text):
+                if text != self._last_progress and _KERAS_EPOCH_END_PATTERN.search(text):
                     self._last_progress = text
                     self._advanced()
             return
@@ -538,7 +547,7 @@ class _Builder:
         self._advanced()
 
     def _result(self, event: LogRecord) -> None:
-        """Handle a loss without a step, the heading of an epoch, or a script's own last words."""
+        """Handle a loss without a step, the heading of an epoch, or a script's final message."""
         if event.kind == "script_end":
             if self._has_trained_on():
                 self._recover()
@@ -575,7 +584,7 @@ class _Builder:
         self._losses_since += 1
         if self._open is None or self._losses_since != LOSSES_TO_RECOVER:
             return
-        # Libraries say that they find no GPU, and use the CPU.
+        # Libraries log that they find no GPU, and use the CPU.
         is_survivable = all(
             event.kind not in FATAL
             or (event.cause is not None and event.cause.fault == "gpu.missing")
@@ -594,7 +603,7 @@ class _Builder:
         if self._log.unread:
             self._steps_unread += 1
             if self._steps_unread >= STEPS_TO_RECOVER:
-                self._log.unread.clear()  # whatever it was, the job went on
+                self._log.unread.clear()  # whatever it was, the job continued
         if self._open is not None:
             self._steps_since += 1
             if self._steps_since >= STEPS_TO_RECOVER:
@@ -647,7 +656,7 @@ class _Builder:
             log.episodes[-1].add(event)
             return
         if log.unread and event.kind not in ("nccl_warn", *FRAMES):
-            log.unread.clear()  # what comes below a traceback's first line says what it is
+            log.unread.clear()  # what comes below a traceback's first line shows what it is
         if self._open is None:
             self._open = Episode(is_at_start=not self._has_advanced)
             self._restart_since = False
@@ -733,7 +742,7 @@ def last_lines(log: TrainingLog, rank: int, first_wait: LogRecord) -> list[Evide
 def _thinned(stream: Iterable[LogRecord]) -> Iterator[LogRecord]:
     """Yield one file of several without most of its step lines, so that a folder fits into memory.
 
-    A few step lines after each other record are kept: they show that the job went on.
+    A few step lines after each other record are kept: they show that the job continued.
     """
     left = STEPS_KEPT
     kept: Counter[str] = Counter()
@@ -779,7 +788,7 @@ def _year_in(source: Source) -> int:
 
 
 def _read(source: Source, year: int, log: TrainingLog) -> Iterator[LogRecord]:
-    """Yield the records of a file; its figures are analyzed at once, in the file's own order."""
+    """Yield the records of a file; its metrics are analyzed at once, in the file's own order."""
     metrics = log.figures
     last = None
     before = b""
@@ -825,7 +834,7 @@ def _read(source: Source, year: int, log: TrainingLog) -> Iterator[LogRecord]:
                 metrics.heading(record, file)
                 continue
             else:
-                source.is_understood |= record.kind not in _SAY_NOTHING
+                source.is_understood |= record.kind not in _NEUTRAL_KINDS
                 if record.kind in ("loss_line", "progress"):
                     metrics.result(record, file)
                 elif record.kind == "finished":
@@ -940,7 +949,7 @@ def _year(wall: float) -> int:
 def rank_of_file(name: str) -> int | None:
     """Return the rank whose output a file of a folder holds, by its name.
 
-    None: the name does not say.
+    None: the name does not show it.
     """
     match = _RANK_IN_NAME.search(name)
     return int(match[1] or match[2]) if match else None

@@ -14,7 +14,7 @@ _INTERVAL_SECONDS_MIN: Final = 5.0
 _WINDOW: Final = 9
 #: Stamps also count evaluations and saves, so a smaller slowdown is only a note.
 _SLOWDOWN_MIN: Final = 2.0
-_FIND_THE_CHANGE: Final = (
+_FIND_CHANGE_ADVICE: Final = (
     "Find out what changed at that step: the data, the settings, the storage, or a node's GPU or "
     "network link."
 )
@@ -54,4 +54,4 @@ class StampedStepTimes:
         is_large = median(self._newest) >= _SLOWDOWN_MIN * median(self._first)
         if not is_large or end is End.REACHED or slowdown.state != "open":
             return replace(slowdown, response="ignore")
-        return replace(slowdown, prevents_healthy_verdict=True, next_steps=(_FIND_THE_CHANGE,))
+        return replace(slowdown, prevents_healthy_verdict=True, next_steps=(_FIND_CHANGE_ADVICE,))

@@ -8,7 +8,7 @@ from detectors.inspect.context import Context
 from detectors.inspect.input.sources import Source
 from detectors.inspect.train_log.records import FRAMES, Episode, LogRecord, TrainingLog
 
-_OF_TRACEBACKS: Final = FRAMES | {"exception", "cause", "teardown", "peer_reset", "peer_connect"}
+_TRACEBACK_KINDS: Final = FRAMES | {"exception", "cause", "teardown", "peer_reset", "peer_connect"}
 
 
 def drop_stray_errors(log: TrainingLog, context: Context) -> None:
@@ -34,7 +34,7 @@ def drop_stray_errors(log: TrainingLog, context: Context) -> None:
 
 
 def _is_survived(episode: Episode, log: TrainingLog) -> bool:
-    """Return whether a run went on after an episode, or had nothing left to do."""
+    """Return whether a run continued after an episode, or had nothing left to do."""
     if episode.of("elastic_exit", "task_exit", "pod_exit"):
         return False
     if episode.recovered or episode.of("finished", "done"):
@@ -50,7 +50,7 @@ def _excuse(episode: Episode, source: Source, strays: list[range]) -> None:
     for lines in strays if own else ():
         inside = own[bisect_left(numbers, lines.start) : bisect_left(numbers, lines.stop)]
         is_harmless = all(
-            event.kind in _OF_TRACEBACKS and not event.is_of_a_part for event in inside
+            event.kind in _TRACEBACK_KINDS and not event.is_of_a_part for event in inside
         )
         if is_harmless and (inside or not episode.recovered):
             source.unread.excused.update(lines)

@@ -28,7 +28,7 @@ from outrider.parsers.training.trailing_errors import (
 from outrider.signals import Subject
 
 _QUOTED_CHARS_MAX: Final = 200
-#: Entries that say only how a process ended; None: the finding has no entry.
+#: Entries that describe only how a process ended; None: the finding has no entry.
 _WITHOUT_CAUSE: Final = (None, "rank_aborted")
 #: NCCL prints the way of a system error through its source files, the innermost first. The groups
 #: name entries of the catalogue.
@@ -46,18 +46,18 @@ def with_known_last_words(
         return [_explained(candidate, log, context) for candidate in found]
     for source in () if log.has_ended_well() else log.sources:
         end, _ = next(source.last_lines(), (0, ""))
-        if (trailing := _last_words(source, end + 1, None, log, context)) is not None:
+        if (trailing := _trailing_error_finding(source, end + 1, None, log, context)) is not None:
             return [trailing]
         if (trailing := _above_cut_traceback(source, log, context)) is not None:
             return [trailing]
         if (trailing := _raised_by_last_line(source, log, context)) is not None:
             return [trailing]
-        if (trailing := _of_destructor(source, log, context)) is not None:
+        if (trailing := _destructor_finding(source, log, context)) is not None:
             return [trailing]
     return []
 
 
-def _of_destructor(source: Source, log: TrainingLog, context: Context) -> Finding | None:
+def _destructor_finding(source: Source, log: TrainingLog, context: Context) -> Finding | None:
     """Return the finding of a destructor's error which shows that its object was never built."""
     for number, text in islice(source.last_lines(), LINES_AFTER_MAX):
         if log.figures.has_steps():
@@ -92,11 +92,11 @@ def _raised_by_last_line(source: Source, log: TrainingLog, context: Context) -> 
 
 
 def _above_cut_traceback(source: Source, log: TrainingLog, context: Context) -> Finding | None:
-    """Return the finding of a specific complaint above a traceback that lacks its exception."""
+    """Return the finding of a specific error report above a traceback that lacks its exception."""
     lines = [event.evidence() for event in log.unread if event.file == source.file]
     if (cut := last_cut_traceback(lines)) is None:
         return None
-    trailing = _last_words(source, cut.line, None, log, context)
+    trailing = _trailing_error_finding(source, cut.line, None, log, context)
     entry = log.messages.named(trailing.data.message or "") if trailing else None
     if trailing is None or entry is None or entry.is_general:
         return None
@@ -140,12 +140,14 @@ def _explained(found: Finding, log: TrainingLog, context: Context) -> Finding:
     if is_far and parse_line(first.text, book=log.messages) is None:
         first = rest[0]
     sources = (source for source in log.sources if source.file == first.file)
-    trailing = (_last_words(source, first.line + 1, found, log, context) for source in sources)
-    return next(trailing, None) or _of_worker(found, log)
+    trailing = (
+        _trailing_error_finding(source, first.line + 1, found, log, context) for source in sources
+    )
+    return next(trailing, None) or _with_ended_worker(found, log)
 
 
-def _of_worker(candidate: Finding, log: TrainingLog) -> Finding:
-    """Say which helper process has ended, if the first error is its owner's complaint."""
+def _with_ended_worker(candidate: Finding, log: TrainingLog) -> Finding:
+    """Report which helper process has ended, if the first error is its owner's report of that."""
     first = candidate.evidence[0]
     source = next((source for source in log.sources if source.file == first.file), None)
     if source is None:
@@ -157,10 +159,10 @@ def _of_worker(candidate: Finding, log: TrainingLog) -> Finding:
     return replace(found, is_vague=True, culprit=candidate.culprit, response=candidate.response)
 
 
-def _last_words(
+def _trailing_error_finding(
     source: Source, end: int, exit_found: Finding | None, log: TrainingLog, context: Context
 ) -> Finding | None:
-    """Return the finding of the most specific, then the first complaint shortly above a line."""
+    """Return the finding of the most specific, then the first error report shortly above a line."""
     # After the training's regular end, the job script is in control again, as it is before a step.
     is_training = log.figures.has_steps() and not (exit_found and log.has_ended_well())
     complaint = most_telling(

@@ -41,7 +41,7 @@ _STEPS_TO_AGREE: Final = 2
 
 
 def find_wrong_results(log: TrainingLog, context: Context) -> list[Finding]:
-    """Return at most one finding about the figures of a log.
+    """Return at most one finding about the metrics of a log.
 
     What the trainer found out by itself comes first.
     """
@@ -53,12 +53,12 @@ def find_wrong_results(log: TrainingLog, context: Context) -> list[Finding]:
     found = log.figures.findings(log.end())
     if found and found[0].fault == "job.loss_nan" and found[0].severity:
         return found
-    in_words = _in_words(log, context)
+    in_words = _reported_non_finite(log, context)
     if in_words and in_words[0].response == "page":
         return in_words
     if log.episodes:
         found = [candidate for candidate in found if candidate.fault != "job.straggler"]
-    return strongest_first(in_words + found)[:1] or _spoiled_last_step(log, context)
+    return strongest_first(in_words + found)[:1] or _corrupted_last_step(log, context)
 
 
 def _newest_with(source: Source, words: str, count: int) -> list[EvidenceLine]:
@@ -70,14 +70,14 @@ def _newest_with(source: Source, words: str, count: int) -> list[EvidenceLine]:
     ]
 
 
-def _spoiled_last_step(log: TrainingLog, context: Context) -> list[Finding]:
+def _corrupted_last_step(log: TrainingLog, context: Context) -> list[Finding]:
     """Judge the newest steps of an excerpt that is too short for the rules on losses."""
     for source in () if log.episodes or log.has_ended_well() else log.sources:
         for form in libraries().hidden_nans:
             steps = _newest_with(source, form.step, form.steps_to_agree)
             if steps and all(re.search(form.pattern, step.text) for step in steps):
                 why = "The loss of the newest step is not finite."
-                return [_spoiled(None, steps[::-1], why, context)]
+                return [_non_finite_finding(None, steps[::-1], why, context)]
     return []
 
 
@@ -96,7 +96,7 @@ def _dropped_labels(log: TrainingLog, context: Context) -> list[Finding]:
     return []
 
 
-def _in_words(log: TrainingLog, context: Context) -> list[Finding]:
+def _reported_non_finite(log: TrainingLog, context: Context) -> list[Finding]:
     """Analyze lines that report values which are not finite.
 
     The step lines do not show them.
@@ -150,7 +150,7 @@ def _in_words(log: TrainingLog, context: Context) -> list[Finding]:
             evidence=[event.evidence() for event in lines],
             culprit="data" if on_data else "app",
             repair="fix_data" if on_data else "fix_app",
-            response=_response_to_words(lines, log),
+            response=_response_to_nan_reports(lines, log),
             next_steps=SPOILED_STEPS,
         )
     ]
@@ -169,8 +169,8 @@ def _collapse_of_loss_scale(log: TrainingLog) -> list[LogRecord]:
     return streak if has_collapsed and log.losses_since_overflow < LOSSES_TO_RECOVER else []
 
 
-def _response_to_words(lines: list[LogRecord], log: TrainingLog) -> Response:
-    """Judge reports of a NaN by the losses after them: spoiled weights give no finite one."""
+def _response_to_nan_reports(lines: list[LogRecord], log: TrainingLog) -> Response:
+    """Judge reports of a NaN by the losses after them: corrupted weights give no finite one."""
     if log.losses_since_nan >= max(LOSSES_TO_RECOVER, len(lines)):
         return "ignore" if log.end() is End.REACHED else "watch"
     return "watch" if log.figures.healthy_after(lines[-1].line) else "page"
@@ -191,13 +191,13 @@ def _reruns(log: TrainingLog, context: Context) -> list[Finding]:
     if "persistent" in by_verdict:
         # The line of the second rerun is printed by the other, good device: the suspect is the
         # device of the first.
-        subject = _place(by_verdict.get("repeats_here"), log, context)
+        subject = _rerun_subject(by_verdict.get("repeats_here"), log, context)
         text = "The same step gives another answer on another GPU: the first GPU computes wrong."
         return [_sdc(subject, lines, text, "drain")]
     if "correct" in by_verdict:
         return [
-            _spoiled(
-                _place(by_verdict["correct"], log, context).rank,
+            _non_finite_finding(
+                _rerun_subject(by_verdict["correct"], log, context).rank,
                 lines,
                 "The unexpected result is the same on another GPU: the hardware computes right. "
                 "The program or its data makes the NaN.",
@@ -208,8 +208,8 @@ def _reruns(log: TrainingLog, context: Context) -> list[Finding]:
     if transient:
         return [_transient_errors(transient, lines, context)]
     return [
-        _spoiled(
-            _place(verdicts[0], log, context).rank,
+        _non_finite_finding(
+            _rerun_subject(verdicts[0], log, context).rank,
             lines,
             "The unexpected result repeats on the same GPU. Only a rerun on another GPU "
             "separates a bad device from program or data.",
@@ -223,7 +223,7 @@ def _reruns(log: TrainingLog, context: Context) -> list[Finding]:
     ]
 
 
-def _spoiled(
+def _non_finite_finding(
     rank: int | None,
     lines: list[EvidenceLine],
     text: str,
@@ -269,7 +269,7 @@ def _transient_errors(
         )
         return _sdc(subject, lines, text, "drain")
     if len(transient) >= DEVICES_TO_BLAME_CODE:
-        return _spoiled(
+        return _non_finite_finding(
             None,
             lines,
             f"Results that do not repeat on {len(transient)} GPUs, once each: the common factor "
@@ -290,7 +290,7 @@ def _transient(verdicts: list[LogRecord], log: TrainingLog, context: Context) ->
     for event in verdicts:
         if event.details.verdict != "transient":
             continue
-        subject = _place(event, log, context)
+        subject = _rerun_subject(event, log, context)
         is_known = subject.gpu is not None
         key = (
             Subject(node=subject.node, gpu=subject.gpu) if is_known else Subject(rank=subject.rank)
@@ -311,7 +311,7 @@ def _unexpected_before(event: LogRecord, log: TrainingLog) -> LogRecord | None:
     return before[-1] if before else None
 
 
-def _place(event: LogRecord | None, log: TrainingLog, context: Context) -> Subject:
+def _rerun_subject(event: LogRecord | None, log: TrainingLog, context: Context) -> Subject:
     """Return rank, node and GPU of a rerun line.
 
     One that names none belongs to the unexpected result before it.

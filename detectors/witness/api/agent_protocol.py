@@ -221,11 +221,11 @@ class _AgentProtocol(asyncio.Protocol):
             return
         self._transport.write(b"%s%d\r\n\r\n%s" % (head, len(body), body))
         if self._received:  # in a turn of its own, however many requests were sent together
-            asyncio.get_running_loop().call_soon(self._read_on)
+            asyncio.get_running_loop().call_soon(self._continue_reading)
         else:
             self._is_answering = False
 
-    def _read_on(self) -> None:
+    def _continue_reading(self) -> None:
         self._is_answering = False
         if not self._transport.is_closing():
             self._transport.resume_reading()

@@ -208,7 +208,7 @@ def _batch_length(body: bytes) -> int:
 def pass_on(
     sink: Callable[[Signal], None], rights: NodeRights | None, sender: str | None, signal: Signal
 ) -> None:
-    """Give `sink` what an agent may say with a signal; of a summary, that of each rank."""
+    """Give `sink` what an agent may report with a signal; of a summary, that of each rank."""
     expand = _EXPAND.get(signal.kind)
     for single in expand(signal) if expand else (signal,):
         for admitted in rights.admit(sender, single, signal.t) if rights else (single,):
@@ -281,13 +281,13 @@ class AgentRoutes:
         self._can_shed = queue is not None
         self._limit = RateLimit(float(rate_max), clock.monotonic())
         self._node_rates = NodeRates(rate_max)
-        self._turns = Turns(self._take)
+        self._turns = Turns(self._process_requests)
 
     def submit(self, batch: Batch, reply: Reply) -> None:
         """Pass on a batch of signals, and reply. A task would cost as much as judging steps."""
         request = _Request(batch, self._clock.monotonic(), reply)
         if has_fault(batch.body):
-            self._take([request])
+            self._process_requests([request])
         else:
             self._turns.add(request)
 
@@ -299,9 +299,9 @@ class AgentRoutes:
             raise reply
         return reply
 
-    def _take(self, requests: list[_Request]) -> None:
+    def _process_requests(self, requests: list[_Request]) -> None:
         """Do each stage for all requests, while its code is in the processor's caches."""
-        for stage in (self._decode, self._pass_on):
+        for stage in (self._decode, self._forward_signals):
             for request in requests:
                 try:
                     stage(request)
@@ -335,7 +335,7 @@ class AgentRoutes:
             self._node_rates.allows(sender, added, now)
         request.signals = signals
 
-    def _pass_on(self, request: _Request) -> None:
+    def _forward_signals(self, request: _Request) -> None:
         for signal in request.signals:
             self._add(request.batch.sender, signal)
 

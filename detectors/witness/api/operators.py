@@ -140,7 +140,7 @@ def _period(request: web.Request) -> dict[str, str]:
 
 
 class _Waits(msgspec.Struct, frozen=True):
-    """The part of an incident's record that says what waits for approval."""
+    """The part of an incident's record that lists what waits for approval."""
 
     waits: PendingApproval | None = None
 

@@ -58,7 +58,7 @@ SMALL_BYTES_MAX = 64 << 10
 PROXY_HEADER = "Outrider-Proxy-Secret"
 INTERNAL_ERROR: Final = "internal error; see the witness's log"
 
-#: How long a connection may be open without proof, seconds. A browser that loads the console's page
+#: How long a connection may be open without proof, seconds. A browser that loads the console
 #: opens another one afterwards.
 UNPROVEN_SECONDS: Final = 10.0
 #: Connections without proof, from one address and in all.
@@ -293,7 +293,7 @@ class Caller:
         return tuple(team for team_role, team in self.team_roles if team_role is role)
 
 
-_STRANGER = Caller.granted([])
+_ANONYMOUS = Caller.granted([])
 _AGENT_ROLES: Final = frozenset({Role.ANYONE, Role.AGENT})
 #: Who sends the request that the present task answers: credentials are verified once.
 _CALLER: ContextVar[tuple[web.Request, Caller] | None] = ContextVar("caller", default=None)
@@ -366,7 +366,7 @@ class Access:
         """Return what an `Authorization` header proves. Tokens are compared in constant time."""
         kind, _, given = (header or "").partition(" ")
         if kind.lower() != "bearer":
-            return _STRANGER
+            return _ANONYMOUS
         given = given.strip()
         node = self._node_keys.node_of(given) if self._node_keys is not None else None
         if node is not None:
@@ -379,9 +379,9 @@ class Access:
         """Return what a request proves by its token, or else by the proxy's headers."""
         caller = self.identify(request.headers.get("Authorization"))
         if self.lacks_certificate(caller, request):
-            return _STRANGER
+            return _ANONYMOUS
         if not caller.is_known and self._is_from_proxy(request):
-            return self._person(request)
+            return self._proxied_user(request)
         return caller
 
     def lacks_certificate(self, caller: Caller, peer: web.Request | asyncio.BaseTransport) -> bool:
@@ -401,11 +401,11 @@ class Access:
             checks.append(any(address in network for network in self._proxy_networks))
         return bool(checks) and all(checks)
 
-    def _person(self, request: web.Request) -> Caller:
+    def _proxied_user(self, request: web.Request) -> Caller:
         proxy = self._section.proxy
         names = request.headers.getall(proxy.user_header, [])
         if len(names) != 1 or not names[0] or not names[0].isprintable():
-            return _STRANGER
+            return _ANONYMOUS
         listed = ",".join(request.headers.getall(proxy.groups_header, []))
         groups = {group.strip() for group in listed.split(",")}
         grants = [
@@ -616,7 +616,7 @@ async def serve(
     connections: Connections | None = None,
     front: Front | None = None,
 ) -> web.AppRunner:
-    """Start to listen. `connections`: of `Pages`, which says which are proven.
+    """Start to listen. `connections`: of `Pages`, which tracks which are proven.
 
     Raises:
         OutriderError: the address or port is not available.
@@ -654,7 +654,7 @@ def answer(data: Any, status: int = 200, headers: dict[str, str] | None = None) 
 
 
 def metrics_answer(request: web.Request, body: bytes, content_type: str) -> web.Response:
-    """Return a page of metrics, compressed if the request asks for that."""
+    """Return a scrape, compressed if the request asks for that."""
     headers = {"Content-Type": content_type, "Vary": "Accept-Encoding"}
     if accepts_gzip(request.headers.get("Accept-Encoding", "")):
         return web.Response(body=to_gzip(body), headers=headers | {"Content-Encoding": "gzip"})

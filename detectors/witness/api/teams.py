@@ -64,7 +64,7 @@ class JobScope:
         return self.is_site or (of_jobs and bool(jobs) and all(map(self.has_job, jobs)))
 
     def of_status(self, status: S) -> S:
-        """Return the site's status without what it says of other jobs."""
+        """Return the site's status without its entries on other jobs."""
         if self.is_site:
             return status
         jobs = {job: state for job, state in status.jobs.items() if self.has_job(job)}

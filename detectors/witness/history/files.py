@@ -60,7 +60,7 @@ class HistoryFiles:
             rows.setdefault(f"coverage-{_day(span.end)}", []).append(msgspec.json.encode(span))
         for name, lines in rows.items():
             with (self.folder / f"{name}.jsonl").open("ab") as file:
-                file.write(b"\n" + b"\n".join(lines))  # a torn line spoils no other
+                file.write(b"\n" + b"\n".join(lines))  # a partial line corrupts no other
         replace_file(self.folder / "accounts.json", accounts)
 
     def delete_before(self, wall: float) -> None:

@@ -39,7 +39,7 @@ class Spell(msgspec.Struct, kw_only=True, tag="job"):
 
 
 class JobNow(msgspec.Struct, frozen=True, kw_only=True):
-    """What is known of a job at one moment. `holds`: it runs or stands; `finished`: ended well."""
+    """What is known of a job at one moment. `holds`: running or stalled; `finished`: ended well."""
 
     launch: str
     attempt: int

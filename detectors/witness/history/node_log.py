@@ -8,7 +8,7 @@ import msgspec
 from outrider.signals import Signal
 
 KINDS: Final = frozenset({"xid", "sxid", "ecc", "row_remap", "gpu_count", "sensor", "node_check"})
-#: Entries of one kind for each node and day. The last one says that there were more.
+#: Entries of one kind for each node and day. The last one records that there were more.
 DAILY_MAX: Final = 200
 #: A count of corrected errors is noted once in this time at most, seconds.
 CORRECTED_SECONDS: Final = 3600.0

@@ -37,7 +37,7 @@ ANSWER_SECONDS: Final = 7.0
 
 
 class Goodput(msgspec.Struct, frozen=True):
-    """The figures of a job that come from the history, as in `JobStatus`."""
+    """The metrics of a job that come from the history, as in `JobStatus`."""
 
     began: float | None = None
     goodput: float | None = None

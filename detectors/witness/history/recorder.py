@@ -36,7 +36,7 @@ class HistoryRecorder:
         folder: None: nothing is written.
 
     Attributes:
-        standing: the jobs that stand; their GPUs count as held.
+        standing: the jobs that are down; their GPUs count as held.
         error: why the last write failed; empty: it did not.
     """
 

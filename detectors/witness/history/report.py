@@ -116,7 +116,7 @@ class Report(msgspec.Struct, frozen=True, kw_only=True):
         incidents: confirmed ones that were opened in the period, false alarms too.
         refuted: suspicions that were never confirmed, and so woke no one.
         waiting: nodes that wait for a repair now; `outages`: all that were out in the period.
-        notes: what the report cannot know.
+        notes: what the report cannot determine.
         coverage: what was watched when the report was made; None: an older witness made it.
         period_coverage: what was watched in the period; None: the same.
     """

@@ -55,7 +55,7 @@ class _Line(msgspec.Struct, frozen=True, omit_defaults=True):
     Attributes:
         wall: seconds since 1970.
         waits: it is not known yet whether the signal's node may report it.
-        summary: that of ranks which say the same, of which `signal` is the first.
+        summary: that of ranks which report the same, of which `signal` is the first.
     """
 
     key: str
@@ -99,10 +99,11 @@ class AcknowledgedStore:
         self._lines: dict[str, _Line] = {}
         self.signals = 0
         #: Node, or job -> its signals by key, the oldest first.
-        self._of_node: dict[str | None, dict[str, Signal]] = {}
-        self._of_job: dict[str | None, dict[str, Signal]] = {}
+        self._by_node: dict[str | None, dict[str, Signal]] = {}
+        self._by_job: dict[str | None, dict[str, Signal]] = {}
         self._unwritten: dict[str, _Line] = {}
-        #: Lines in the file; None: it must be written again, because its end may be torn.
+        #: Lines in the file; None: it must be written again, because its end may be partially
+        #: written.
         self._length: int | None = None
         #: Key -> when its vote expires in the ledger, unless it is renewed.
         self._expires: dict[str, float] = {}
@@ -116,7 +117,7 @@ class AcknowledgedStore:
     def add_signal(self, signal: Signal, *, waits: bool = False) -> None:
         """Keep a signal of an agent if it is not reported again. `waits`: see `_Line`."""
         if signal.kind == "step":
-            if signal.job is not None and signal.job in self._of_job and not waits:
+            if signal.job is not None and signal.job in self._by_job and not waits:
                 self._forget_before(signal)
             return
         if signal.kind not in KEPT_KINDS or signal.id is None:
@@ -125,7 +126,7 @@ class AcknowledgedStore:
             key = f"signal {signal.node} {signal.id}"
         elif not waits and (signal.kind == "phase" or signal.data.get("state") == "committed"):
             key = f"{signal.kind} {signal.job}"  # all ranks report the same
-            known = self._of_job.get(signal.job, {}).get(key)
+            known = self._by_job.get(signal.job, {}).get(key)
             if known is not None and _job_state(known) == _job_state(signal):
                 return
         else:
@@ -136,7 +137,7 @@ class AcknowledgedStore:
             self._keep_signal(line, signal)
 
     def add_ranks(self, first: Signal, summary: Signal) -> None:
-        """Keep a received summary of ranks that say the same: whole if they are events."""
+        """Keep a received summary of ranks that report the same: whole if they are events."""
         if first.kind not in EVENTS:
             self.add_signal(first)
         elif first.id is not None:
@@ -145,19 +146,19 @@ class AcknowledgedStore:
 
     def _keep_signal(self, line: _Line, signal: Signal) -> None:
         self._delete(line.key)
-        if len(own := self._of_node.get(signal.node, {})) >= SIGNALS_OF_NODE_MAX:
+        if len(own := self._by_node.get(signal.node, {})) >= SIGNALS_OF_NODE_MAX:
             self._delete(next(iter(own)))
         if self.signals < SIGNALS_MAX:
             self.signals += 1
-            self._of_node.setdefault(signal.node, {})[line.key] = signal
-            self._of_job.setdefault(signal.job, {})[line.key] = signal
+            self._by_node.setdefault(signal.node, {})[line.key] = signal
+            self._by_job.setdefault(signal.job, {})[line.key] = signal
             self._put(line)
 
     def _forget_before(self, step: Signal) -> None:
         """Forget what a job reported before a step began: without the step it would mislead."""
         took = _seconds(step, "age_s", 0.0) + _seconds(step, "step_s", 1.0)
         began = _seconds(step, "observed_s", step.t) - took
-        kept = self._of_job[step.job]
+        kept = self._by_job[step.job]
         while kept:
             key, oldest = next(iter(kept.items()))
             if _seconds(oldest, "observed_s", oldest.t) >= began:
@@ -196,7 +197,7 @@ class AcknowledgedStore:
         if line is None or line.job is None or _job_state(line.job) != _job_state(signal):
             before = line.job.data.get("epoch") if line is not None and line.job else None
             is_new_epoch = before != signal.data.get("epoch")
-            for key, kept in list(self._of_job.get(signal.job, {}).items()):
+            for key, kept in list(self._by_job.get(signal.job, {}).items()):
                 if is_new_epoch or kept.data.get("attempt") != signal.value:
                     self._delete(key)
             # An Xid from before this start would be taken for a fault of it. Its vote stays.
@@ -205,20 +206,20 @@ class AcknowledgedStore:
                 for slot in signal.data["slots"]
                 if slot and isinstance(slot, list | tuple)
             }
-            for node in nodes & self._of_node.keys():
+            for node in nodes & self._by_node.keys():
                 self._forget_events(node)
         self._put(_Line(f"job {signal.job}", self._clock.wall(), job=signal))
 
     def forget_job(self, job: str) -> None:
         """Forget a job that is over, its signals, and the votes on it alone."""
-        for key in [f"job {job}", *self._of_job.get(job, ())]:
+        for key in [f"job {job}", *self._by_job.get(job, ())]:
             self._delete(key)
         for key, line in list(self._lines.items()):
             if line.vote and line.vote.subject.job == job and line.vote.fault.startswith("job."):
                 self._delete(key)
 
     def _forget_events(self, node: str) -> None:
-        for key, signal in list(self._of_node.get(node, {}).items()):
+        for key, signal in list(self._by_node.get(node, {}).items()):
             if signal.job is None:
                 self._delete(key)
 
@@ -262,7 +263,7 @@ class AcknowledgedStore:
         self._unwritten[key] = _Line(key, 0.0)
         if line.signal is not None:
             self.signals -= 1
-            for index, name in ((self._of_node, line.signal.node), (self._of_job, line.signal.job)):
+            for index, name in ((self._by_node, line.signal.node), (self._by_job, line.signal.job)):
                 del index[name][key]
                 if not index[name]:
                     del index[name]
@@ -360,7 +361,7 @@ def _seconds(signal: Signal, name: str, default: float) -> float:
 
 
 def _job_state(signal: Signal) -> tuple[object, ...]:
-    """Return what all ranks or nodes of a job say alike in one kind of signal."""
+    """Return what all ranks or nodes of a job report identically in one kind of signal."""
     return (signal.value, *map(signal.data.get, ("launch", "epoch", "attempt", "fence")))
 
 

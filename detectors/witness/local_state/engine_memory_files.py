@@ -46,7 +46,7 @@ class EngineMemoryFiles:
         self._written: dict[str, bytes] = {}
 
     def recall(self) -> None:
-        """Give the engine what the one before it knew. Its jobs must be known already."""
+        """Give the engine the state of its predecessor. Its jobs must be known already."""
         found = {}
         for name, path in self._paths.items():
             try:

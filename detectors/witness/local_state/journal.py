@@ -25,7 +25,7 @@ from detectors.witness.local_state.journal_files import (
     closed_name,
     header_line,
 )
-from detectors.witness.local_state.journal_files import merge as merge  # noqa: PLC0414 - its earlier place
+from detectors.witness.local_state.journal_files import merge as merge  # noqa: PLC0414 - its earlier module
 from detectors.witness.local_state.journal_lines import FORMAT, LinePacker, fleet_line
 from outrider.fleet import Fleet
 from outrider.fleet_change import FLEET_CHANGE, FleetChange

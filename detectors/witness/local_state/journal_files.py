@@ -40,7 +40,7 @@ _CLOSED: Final = re.compile(r"(signals|excerpt)\.(\d+)\.jsonl\.gz")
 
 
 class FileHeader(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """What a file's first line says under the key `journal`; the other keys are the fleet's.
+    """What a file's first line has under the key `journal`; the other keys are the fleet's.
 
     Attributes:
         began: seconds since 1970; None: unknown.
@@ -128,7 +128,7 @@ def merge(
 
     Files before one whose times are earlier are of another boot, and are left out, because their
     clock is another one. The header has the newest fleet; where a witness had another, a change
-    of its fleet says so.
+    of its fleet records that.
 
     Args:
         since, until: only the files that cover a part of this time, seconds since 1970. Excerpts

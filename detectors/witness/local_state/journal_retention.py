@@ -40,7 +40,7 @@ AFTER_SECONDS: Final = 300.0
 #: Incidents read at first; more only if these do not reach back far enough.
 INCIDENTS_AT_FIRST: Final = 200
 #: Kinds that an excerpt has only of the nodes of its incidents.
-_OF_NODES: Final = READINGS | {"heartbeat"}
+_PER_NODE_KINDS: Final = READINGS | {"heartbeat"}
 
 
 @dataclass(frozen=True, slots=True)
@@ -189,5 +189,5 @@ def _lines_about(nodes: frozenset[str], file: JournalFile) -> Iterator[bytes]:
             if head.node in nodes or is_bad or (head.job, head.value) not in steps:
                 steps.add((head.job, head.value))
                 yield line
-        elif head.kind not in _OF_NODES or head.node in nodes:
+        elif head.kind not in _PER_NODE_KINDS or head.node in nodes:
             yield line

@@ -35,7 +35,7 @@ class GpuDriverRule(Rule):
     ) -> None:
         super().__init__(context)
         self.gpus = gpus
-        self._odd_one = odd_one
+        self._find_outlier = odd_one
         #: Node -> its GPUs with a driver call that does not return -> (since when, call).
         self.stuck: dict[str, dict[Gpu, tuple[float, str]]] = {}
         #: node -> kernel message about a task that hangs in the GPU driver: (when, text).
@@ -149,7 +149,7 @@ class GpuDriverRule(Rule):
         if gpu.node in self.hung_tasks:
             when, words = self.hung_tasks[gpu.node]
             pieces.append(confirmation(when, "kernel", Subject(node=gpu.node), words))
-        if outlier := self._odd_one(gpu, now):
+        if outlier := self._find_outlier(gpu, now):
             pieces.append(confirmation(now, "gpu_state", subject, outlier))
         busy = bool(self.cluster.jobs_on(gpu.node))
         known = self.suspicions.find("gpu.driver_hang", gpu.key())

@@ -449,7 +449,7 @@ class GpuHealthRule(Rule):
     def _gpu_count(self, signal: Signal, payload: GpuCountPayload, now: float) -> None:
         """Handle the number of GPUs that a node shows.
 
-        A signal that names a GPU, or lists one in `lost`, says which one is missing.
+        A signal that names a GPU, or lists one in `lost`, identifies which one is missing.
         """
         node, expected = signal.node, payload.expected
         if expected is None and node in self.cluster.node:
@@ -493,7 +493,7 @@ class GpuHealthRule(Rule):
         )
 
     def _missing_series(self, subject: Subject, key: Subject, text: str, now: float) -> None:
-        """Page for GPUs without series. Only a second source can take their node out."""
+        """Page for GPUs without series. Only a second source can drain their node."""
         known = self.suspicions.find("gpu.missing", key)
         if known is not None and known.verdict == "faulty" and known.reason_code != NO_SERIES:
             return  # another source has reported it, with its own response

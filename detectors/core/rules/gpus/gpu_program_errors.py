@@ -40,7 +40,7 @@ class _Record:
     spells: int = 0
     last: float = float("-inf")
     programs: dict[str, None] = field(default_factory=dict)
-    #: Process ids; where the driver does not know one, the hour stands for it.
+    #: Process ids; where the driver reports none, the hour stands for it.
     runs: set[int | str] = field(default_factory=set)
     #: Parts of the chip that the lines name; None where the first line of a failure names none.
     parts: set[str | None] = field(default_factory=set)
@@ -89,8 +89,8 @@ class ProgramErrors:
         record.of_the_device &= reading.code.scope == "gpu"
         name, pid = payload.name, payload.pid
         if name is None and pid is None and payload.detail is None:
-            # The driver's event or an exporter's count: the kernel's line of the same error says
-            # more.
+            # The driver's event or an exporter's count: the kernel's line of the same error has
+            # more detail.
             return new
         if len(record.programs) < KEPT:
             record.programs[_program(name, pid, now)] = None

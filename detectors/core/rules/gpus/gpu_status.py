@@ -57,7 +57,7 @@ class GpuStatusRule(Rule):
             return
         readings = self.thresholds.gpu_readings
         if payload.error:
-            text = f"NVML answers for the GPU with an error: {_words([payload.error])}"
+            text = f"NVML answers for the GPU with an error: {_join_names([payload.error])}"
             condition = self._note("gpu.other", gpu, text, now)
             if payload.error == RESET_REQUIRED or condition.readings >= readings:
                 self._report("gpu.other", gpu, now)
@@ -75,7 +75,7 @@ class GpuStatusRule(Rule):
             self._end("gpu.nvlink", gpu, now)
             return
         condition = self._note(
-            "gpu.nvlink", gpu, f"its NVLink fabric: {_words(payload.fabric)}", now
+            "gpu.nvlink", gpu, f"its NVLink fabric: {_join_names(payload.fabric)}", now
         )
         condition.stops_work = not _SLOWER.issuperset(payload.fabric)
         if condition.readings >= readings:
@@ -115,7 +115,7 @@ class GpuStatusRule(Rule):
             and known.response in ("drain", "restart")
             and known.reason_code != _CODES[fault]
         ):
-            return  # an Xid has said more
+            return  # an Xid has given more detail
         condition.is_reported = True
         piece = confirmation(now, "gpu_state", gpu.subject(), condition.text)
         self.suspicions.suspect(
@@ -147,5 +147,5 @@ def _key(fault: str, gpu: Gpu) -> Subject:
     return Subject(node=gpu.node) if fault == "node.fabric" else gpu.key()
 
 
-def _words(names: Iterable[str]) -> str:
+def _join_names(names: Iterable[str]) -> str:
     return ", ".join(names).replace("_", " ")[:200]

@@ -28,7 +28,7 @@ PRECEDENCE: Final = (
     "gpu.other",
 )
 #: None of these explains the others: the one that was reported first names the case.
-_EQUALS: Final = frozenset({"gpu.driver_hang", "gpu.nvlink", "gpu.gsp_hang"})
+_EQUAL_PRIORITY_FAULTS: Final = frozenset({"gpu.driver_hang", "gpu.nvlink", "gpu.gsp_hang"})
 #: Several GPUs that fail in one of these ways at once share a slot, a power supply, a PCIe switch
 #: or a driver, so the machine is the culprit.
 OF_THE_MACHINE: Final = frozenset(
@@ -167,12 +167,14 @@ class CodeCase:
         faults = {line.reading.fault for line in asking}
         codes = {line.reading.code.code for line in asking}
         if 94 in codes and not codes & {95, 140} and "gpu.fallen_off_bus" not in faults:
-            # The damage stayed in one process, whatever 48 says beside it.
+            # The damage stayed in one process, whatever 48 reports beside it.
             worn_memory_fault = "gpu.row_remap_failed"
             return worn_memory_fault if worn_memory_fault in faults else "gpu.ecc_contained"
         found = next((fault for fault in PRECEDENCE if fault in faults), min(faults))
-        if found in _EQUALS:
-            found = next(line for line in asking if line.reading.fault in _EQUALS).reading.fault
+        if found in _EQUAL_PRIORITY_FAULTS:
+            found = next(
+                line for line in asking if line.reading.fault in _EQUAL_PRIORITY_FAULTS
+            ).reading.fault
         return found
 
     def cause(self) -> CodeLine | None:

@@ -53,8 +53,8 @@ PAGE_AFTER_SECONDS: Final = 60.0
 OLD_SECONDS: Final = 60.0
 #: A boot begins at most this long before its first heartbeat.
 BOOT_SECONDS: Final = 300.0
-#: Lines that wait for a heartbeat, which says which boot is the present one: at most, and for how
-#: long.
+#: Lines that wait for a heartbeat, which identifies which boot is the present one: at most, and for
+#: how long.
 WAITING_MAX: Final = 1_000
 WAITING_SECONDS: Final = 600.0
 #: A suspicion that does not change is renewed at most this often, however many lines come.
@@ -62,7 +62,7 @@ RENEW_SECONDS: Final = 60.0
 #: Cases kept of one node; the oldest leave first.
 CASES_MAX: Final = 32
 #: Codes of a program that ended: a 45 that names one of them has no cause in the hardware.
-_OF_PROGRAMS: Final = frozenset({13, 31, 43, 45})
+_APPLICATION_XIDS: Final = frozenset({13, 31, 43, 45})
 #: Reason code of a GPU that repeats errors which look like a program's.
 _REPEATED: Final = "program_errors_of_one_gpu"
 #: Errors of one link within a day from which they are no accident (NVIDIA: more than two), at least
@@ -122,7 +122,7 @@ class GpuXidRule(Rule):
     def __init__(self, context: RuleContext, gpus: GpuIndex, codes: CodeBook) -> None:
         super().__init__(context)
         self._ended = EndedRanks()
-        self._of_jobs = JobErrors(self.suspicions, LASTS_SECONDS)
+        self._job_errors = JobErrors(self.suspicions, LASTS_SECONDS)
         self.gpus = gpus
         self.codes = codes
         #: node -> its cases, oldest first.
@@ -362,7 +362,7 @@ class GpuXidRule(Rule):
             reading = replace(reading, role="secondary", response="ignore")
             placed = faulted, "consequence"
         else:
-            placed = self._place(gpu, reading, payload, now)
+            placed = self._assign_case(gpu, reading, payload, now)
         if placed is None:
             return
         case, role = placed
@@ -430,7 +430,7 @@ class GpuXidRule(Rule):
 
     # --- which case a line belongs to ---
 
-    def _place(
+    def _assign_case(
         self, gpu: Gpu, reading: Reading, payload: XidPayload, now: float
     ) -> tuple[CodeCase, Role] | None:
         """Return the case that a line belongs to, and its part in it; None if it needs no case."""
@@ -441,7 +441,7 @@ class GpuXidRule(Rule):
         ]
         own = next((case for case in reversed(cases) if case.names(gpu)), None)
         if reading.role == "verdict":
-            return self._place_verdict(gpu, reading, own, cases, now)
+            return self._assign_verdict(gpu, reading, own, cases, now)
         if reading.role in ("root", "severity"):
             sharing = [case for case in cases if case.shares_cause(reading.fault, now)]
             alike = [case for case in sharing if case.fault() == reading.fault in OF_THE_MACHINE]
@@ -456,8 +456,8 @@ class GpuXidRule(Rule):
         explaining = [case for case in cases if case.explains(named, now)]
         if explaining:
             return own if own in explaining else explaining[0], "consequence"
-        if named is not None and named not in _OF_PROGRAMS:
-            return self._place_unseen(gpu, named, cases, now), "consequence"
+        if named is not None and named not in _APPLICATION_XIDS:
+            return self._assign_unseen(gpu, named, cases, now), "consequence"
         program = str(payload.name or payload.pid or "")
         case = self._noted(gpu, program, cases, now) or self._open(gpu.node, now)
         case.program = program
@@ -486,10 +486,10 @@ class GpuXidRule(Rule):
                 case.absorb(other)
                 cases.remove(other)
 
-    def _place_verdict(
+    def _assign_verdict(
         self, gpu: Gpu, reading: Reading, own: CodeCase | None, cases: list[CodeCase], now: float
     ) -> tuple[CodeCase, Role] | None:
-        """Place the driver's verdict (154): it belongs to the latest case of its GPU."""
+        """Assign the driver's verdict (154): it belongs to the latest case of its GPU."""
         if own is not None and not (own.recovered and not reading.recovered):
             return own, "verdict"
         if reading.recovered or now - self._injected.get(id(gpu), float("-inf")) <= BURST_SECONDS:
@@ -531,7 +531,7 @@ class GpuXidRule(Rule):
         cases.append(CodeCase(now, now))
         return cases[-1]
 
-    def _place_unseen(self, gpu: Gpu, code: int, cases: list[CodeCase], now: float) -> CodeCase:
+    def _assign_unseen(self, gpu: Gpu, code: int, cases: list[CodeCase], now: float) -> CodeCase:
         """Return the case of an error that a 45 names, and whose own line did not come."""
         reading = read_code(Signal(t=now, kind="xid", value=code), self.codes)
         sharing = (case for case in cases if case.shares_cause(reading.fault, now))
@@ -656,7 +656,7 @@ class GpuXidRule(Rule):
             text += "; by itself no fault"
             job = self.cluster.rank_on(line.gpu.node, line.gpu.index, line.gpu.uuid).job
             is_own = job is None or case.key is not None or line.reading.fault != "job.app_error"
-            if not is_own and self._of_jobs.takes(str(job), line.gpu, text, case.evidence, now):
+            if not is_own and self._job_errors.takes(str(job), line.gpu, text, case.evidence, now):
                 case.renew_at = now + RENEW_SECONDS
                 return
         else:

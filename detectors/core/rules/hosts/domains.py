@@ -53,7 +53,7 @@ class Cause(Protocol):
 Locate = Callable[[set[tuple[str, ...]], set[tuple[str, ...]]], Sequence[Any]]
 
 
-#: Whether a job has made no progress for longer than its pace, or its phase, allows.
+#: Whether a job has made no progress for longer than its step time, or its phase, allows.
 IsHung = Callable[[JobState, float], bool]
 
 #: Nodes to which the job's other ranks must have lost their transport: one alone may have failed by
@@ -86,9 +86,9 @@ def outage_of(
 ) -> Outage | None:
     """Return which jobs were lost with the silent `nodes` of one domain, or None if unknown.
 
-    Their jobs then go on elsewhere, as after the loss of one node. But the domain may work and only
-    be unreachable for the witnesses, so three things are required: no peer gets an answer from the
-    nodes that the job uses, the job makes no progress, and either its other ranks lost their
+    Their jobs then continue elsewhere, as after the loss of one node. But the domain may work and
+    only be unreachable for the witnesses, so three things are required: no peer gets an answer from
+    the nodes that the job uses, the job makes no progress, and either its other ranks lost their
     transport to at least two of the nodes, or all of these are past the hard limit and the job is
     past its own.
     """

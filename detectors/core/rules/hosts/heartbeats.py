@@ -117,7 +117,7 @@ class HeartbeatRule(Rule):
     def _has_restarted(self, row: int, seq: float, now: float) -> bool:
         """Return whether an agent without a start number counts from 1 again.
 
-        Its numbers are low and rise at the pace of heartbeats. Delayed datagrams have low numbers,
+        Its numbers are low and rise at the rate of heartbeats. Delayed datagrams have low numbers,
         too, but arrive in one burst.
         """
         first_t, last, rising = self._low.get(row, (now, 0.0, 0))

@@ -35,7 +35,7 @@ PASSING_SECONDS: Final = {
 CORRECTED_MANY: Final = 100
 CORRECTED_SOME: Final = 10
 CORRECTED_WINDOW_SECONDS: Final = 86_400.0
-#: Faults that a tool or driver may name in words. It does not say since when, or whether a job
+#: Faults that a tool or driver may name in words. It does not show since when, or whether a job
 #: needs the part, so an operator decides.
 DIAGNOSED: Final = frozenset(
     {name for name in FAULTS if name.startswith(("gpu.", "nic.", "storage."))}
@@ -51,7 +51,7 @@ LOCKUPS: Final = 3
 STACK_SECONDS: Final = 1.0
 #: A panic because of memory comes this soon after the error that it is about.
 PANIC_SECONDS: Final = 60.0
-#: Names, places and blocked tasks kept of one node.
+#: Names, locations and blocked tasks kept of one node.
 NAMES_MAX: Final = 64
 #: Programs that do little else than to call the GPU's driver.
 _DRIVER_TOOLS: Final = ("nvidia-smi", "nv-hostengine")
@@ -147,7 +147,7 @@ class HostRule(Rule):
         self._lockups: dict[str, _Lockup] = {}
         #: Nodes that were shut down orderly, until they boot.
         self._shut_down: set[str] = set()
-        #: Nodes on which the end of the fabric manager says nothing, until they boot.
+        #: Nodes on which the end of the fabric manager is not evidence, until they boot.
         self._without_nvswitch: set[str] = set()
 
     def reads(self) -> Mapping[str, Handler]:
@@ -281,7 +281,7 @@ class HostRule(Rule):
     def _cannot_start(
         self, fault: str, node: str, piece: Evidence, now: float, reason: str, code: str
     ) -> None:
-        """Suspect a machine on which new jobs fail; those that run may go on."""
+        """Suspect a machine on which new jobs fail; those that run may continue."""
         self._suspect(
             fault,
             node,
@@ -373,7 +373,7 @@ class HostRule(Rule):
     def explain_exit(self, state: JobState, rank: int, text: str, now: float) -> ExitCause:
         """Return whether the node's memory has just run out, or failed.
 
-        If it failed, the job is lost, so the node is taken out now.
+        If it failed, the job is lost, so the node is drained now.
         """
         node = state.slots[rank][0]
         killed = self._killed.get(node)
@@ -533,7 +533,7 @@ class HostRule(Rule):
         self._shut_down.discard(node)
         self._without_nvswitch.discard(node)
         if not self.thresholds.sees_nodes and self._crashed(node):
-            return  # the boot is how that went on
+            return  # the boot is how that continued
         error = self._errors.pop(node, None)
         if error is not None and jobs and not orderly and now - error.t <= LASTS_SECONDS:
             reason = f"{node} has booted after an error of its memory or a CPU"

@@ -39,7 +39,7 @@ class KernelMessageRule(Rule):
         super().__init__(context)
         self._messages = codes.messages
         #: node -> its newest message of a fault that ends jobs: when, its entry, and the part.
-        self._grave: dict[str, tuple[float, Message, Subject]] = {}
+        self._last_severe: dict[str, tuple[float, Message, Subject]] = {}
         #: node -> when a message last named a fault of a GPU that needs an operator.
         self._named_t: dict[str, float] = {}
 
@@ -62,7 +62,7 @@ class KernelMessageRule(Rule):
         elif response not in ("ignore", "watch") and message.fault.startswith("gpu."):
             self._named_t[node] = now
         if response == "restart":
-            self._grave[node] = (now, message, subject)
+            self._last_severe[node] = (now, message, subject)
         if response in ("drain", "restart"):
             # Keeping an idle node out of work harms no job.
             is_idle = self.thresholds.sees_jobs and not self.cluster.jobs_on(node)
@@ -73,7 +73,7 @@ class KernelMessageRule(Rule):
 
     def explain_exit(self, state: JobState, rank: int, text: str, now: float) -> ExitCause:
         """Take the failure of a rank as the second layer for a grave message of its node."""
-        severe = self._grave.get(state.slots[rank][0])
+        severe = self._last_severe.get(state.slots[rank][0])
         if severe is None or severe[0] < max(state.began_t, now - EXIT_SECONDS):
             return False
         piece = confirmation(now, "process_exit", Subject(job=state.name, rank=rank), text)
@@ -82,10 +82,10 @@ class KernelMessageRule(Rule):
 
     def node_booted(self, node: str, boot: str | int | None, again: bool, now: float) -> None:
         if again:
-            self._grave.pop(node, None)
+            self._last_severe.pop(node, None)
 
     def node_repaired(self, node: str, now: float) -> None:
-        self._grave.pop(node, None)
+        self._last_severe.pop(node, None)
 
     def _suspect(
         self, message: Message, subject: Subject, piece: Evidence, response: Response, now: float

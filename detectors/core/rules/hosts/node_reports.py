@@ -21,7 +21,7 @@ RESPONSES: Final = {"failed": "page", "warning": "watch"}
 
 
 class NodeReportRule(Rule):
-    """Follows the signals `node_report`; each says all that is reported of its node."""
+    """Follows the signals `node_report`; each contains all that is reported of its node."""
 
     def reads(self) -> Mapping[str, Handler]:
         return {"node_report": self._report}

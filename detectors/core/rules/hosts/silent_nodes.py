@@ -69,7 +69,7 @@ class Case:
     due: float = 0.0
     #: The newest sign of life of any kind, from which the silence counts.
     base: float = 0.0
-    #: Whether the jobs of the node go on.
+    #: Whether the jobs of the node continue.
     is_alive: bool = False
     judged_t: float = 0.0
     #: Whether it counts as lost unless a common cause explains the silence.
@@ -175,7 +175,7 @@ class Facts:
         jobs: jobs with ranks on the node.
         hung_after: seconds without progress after which they hang.
         hard: whether the silence is past the hard limit.
-        jobs_hang: whether the silence, and the standstill of each job, is past its `hang_seconds`.
+        jobs_hang: whether the silence, and the stall of each job, is past its `hang_seconds`.
     """
 
     case: Case
@@ -247,7 +247,7 @@ def classify(facts: Facts) -> Finding:
             shown,
         )
     if count["mute"] >= needed:
-        return _mute(facts, shown)
+        return _no_heartbeat_finding(facts, shown)
     return _lost(facts, count["none"], shown)
 
 
@@ -280,7 +280,7 @@ def _unreachable(reason: str, shown: tuple[Evidence, ...], hard: bool) -> Findin
     return Finding("node.lost", False, reason, "alive", "watch", shown)
 
 
-def _mute(facts: Facts, shown: tuple[Evidence, ...]) -> Finding:
+def _no_heartbeat_finding(facts: Facts, shown: tuple[Evidence, ...]) -> Finding:
     names, now, jobs, hung_after = facts.names, facts.now, facts.jobs, facts.hung_after
     if facts.jobs_hang or (
         jobs
@@ -380,7 +380,7 @@ def _lost(facts: Facts, none: int, shown: tuple[Evidence, ...]) -> Finding:
 FAULTS_OF_SILENCE = ("node.lost", "agent.lost", "path.broken", "node.hung")
 #: A verdict waits this long after the node became late, in case there is a common cause.
 HOLD_SECONDS = 2.0
-#: A silent node whose job goes on is judged this often, not at every step.
+#: A silent node whose job continues is judged this often, not at every step.
 JUDGE_AGAIN_SECONDS = 0.5
 #: The check after the end of a job's sign of life is later by this, so that rounding does not
 #: matter.
@@ -678,9 +678,9 @@ class SilenceRule(Rule):
     # --- evidence ---
 
     def _sign_of_life(self, case: Case, now: float) -> Evidence | None:
-        """Return evidence that a job of the node went on after the last heartbeat.
+        """Return evidence that a job of the node continued after the last heartbeat.
 
-        It is valid as long as the job goes on.
+        It is valid as long as the job continues.
         """
         for state in self.cluster.jobs_on(case.node):
             life = state.life_of(case.node)

@@ -36,7 +36,7 @@ _SHARED: Final = {"rack": "rack", "power": "power", "switch": "switch", "spine":
 #: What the parser calls an NFS client that could not reclaim its locks.
 LOCKS_LOST: Final = "locks lost"
 _FULL: Final = ("no space", "enospc", "disk quota", "quota exceeded", "full")
-#: Errors of a probe that say that its path is wrong. The file system has answered.
+#: Errors of a probe that show that its path is wrong. The file system has answered.
 _WRONG_PATH: Final = {
     "ENOENT": "does not exist",
     "ENOTDIR": "is not a folder",
@@ -199,7 +199,7 @@ class StorageRule(Rule):
             evicted = payload.error == "evicted"
             if served or evicted or (known is not None and known.culprit == "node"):
                 culprit = "node"
-        elif (domain := self._shared_place(where, clients, now)) is not None:
+        elif (domain := self._shared_domain(where, clients, now)) is not None:
             subject, culprit = names | Subject.of(*domain), "switch"
             reason = f"{where} does not answer the {len(clients)} nodes of {domain[0]} {domain[1]}"
             reason += ", and answers others"
@@ -232,7 +232,7 @@ class StorageRule(Rule):
         if before is not None and before != subject:
             self.suspicions.retract_subject("storage.hang", before, now, reason)
 
-    def _shared_place(self, where: str, clients: list[str], now: float) -> tuple[str, str] | None:
+    def _shared_domain(self, where: str, clients: list[str], now: float) -> tuple[str, str] | None:
         """Return what the hanging clients share besides the mount, if others are still served.
 
         That is a subject key and a name.
@@ -254,7 +254,7 @@ class StorageRule(Rule):
         return _SHARED[causes[0].level], causes[0].name
 
     def _answers(self, where: str, node: str, now: float) -> None:
-        # A client that has died meanwhile will never say that it is served again.
+        # A client that has died meanwhile will never report that it is served again.
         if all(map(self._is_silent, self._hanging[where])):
             self._hanging[where].clear()
             self._begun.pop(where, None)

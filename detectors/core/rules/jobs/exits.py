@@ -5,7 +5,7 @@ The cause is the rank that ended without reporting an error before. A rank that 
 victim: it is added to the incident, and opens none while the cause is still being determined.
 
 What the rank printed or raised names the fault, by its entry in the catalogue of messages. That
-entry also says whether a restart can help. A job's own output never removes a node from service.
+entry also defines whether a restart can help. A job's own output never removes a node from service.
 
 The kernel's report of why a rank ended may arrive just after the exit. Launchers restart a job on
 the same nodes before it could change that order, so their exits are confirmed a moment later.
@@ -34,7 +34,7 @@ from outrider.signals import (
     Subject,
 )
 
-#: Reasons by which schedulers and launchers say that an end was wanted.
+#: Reasons by which schedulers and launchers report that an end was wanted.
 PLANNED = frozenset(
     {
         "preempted",
@@ -68,7 +68,7 @@ class ExitRule(Rule):
     """Judge exits of ranks for one witness. The other rules are asked for their causes.
 
     Args:
-        silence: knows the silent nodes, and the nodes that ranks have lost.
+        silence: tracks the silent nodes, and the nodes that ranks have lost.
         messages: the catalogue of messages with the site's entries.
     """
 
@@ -77,13 +77,13 @@ class ExitRule(Rule):
         self._silence = silence
         self._errors = RankErrors(messages)
         #: (job, rank) -> when its own collective failed in this attempt.
-        self._complained: dict[tuple[str, int], float] = {}
+        self._collective_failed_t: dict[tuple[str, int], float] = {}
         #: job -> (when, rank, code, when to look): the first victim, waiting for a cause.
         self._waiting: dict[str, tuple[float, int, int, float]] = {}
         #: job -> (rank, code, when to look): an exit whose node's port may turn out to be down.
         self._open: dict[str, tuple[int, int, float]] = {}
         #: Key of a suspected exit -> until when a report of the kernel is awaited.
-        self._unsure: dict[str, float] = {}
+        self._kernel_wait_until: dict[str, float] = {}
 
     def reads(self) -> Mapping[str, Handler]:
         return {
@@ -94,7 +94,7 @@ class ExitRule(Rule):
         }
 
     def _rank_error(self, signal: Signal, payload: RankErrorPayload, now: float) -> None:
-        """Keep a rank's error. If its exit was reported first, add what the error says."""
+        """Keep a rank's error. If its exit was reported first, add what the error reports."""
         state = self.cluster.job_of(signal, payload, now)
         if state is None:
             return
@@ -114,8 +114,8 @@ class ExitRule(Rule):
         key = vote_key("job.rank_exit", key_subject, state.incarnation)
         if (known := self.suspicions.by_key.get(key)) is None or known.reason_code != "exit":
             return
-        if key in self._unsure and error.message.fault != known.fault:
-            del self._unsure[key]
+        if key in self._kernel_wait_until and error.message.fault != known.fault:
+            del self._kernel_wait_until[key]
             self.suspicions.retract(key, now, f"it is {error.message.fault}")
             self._first(state, rank, code, now)
         else:  # the restart is under way, so the incident keeps its class
@@ -136,9 +136,9 @@ class ExitRule(Rule):
         """Note that a rank's collective failed: if the rank ends now, it is a victim."""
         has_failed = not payload.recovered and payload.by != "ras"
         if signal.job is not None and signal.rank is not None and has_failed:
-            if len(self._complained) > 100_000:
-                self._complained.clear()
-            self._complained[(signal.job, signal.rank)] = now
+            if len(self._collective_failed_t) > 100_000:
+                self._collective_failed_t.clear()
+            self._collective_failed_t[(signal.job, signal.rank)] = now
 
     def _exit(self, signal: Signal, payload: ProcessExitPayload, now: float) -> None:
         """Judge a rank's process that ended."""
@@ -185,8 +185,8 @@ class ExitRule(Rule):
                 "oom",
                 "restart",
             )
-        elif code in VICTIM_CODES or (state.name, rank) in self._complained:
-            text = f"rank {rank} ended with {_words(code)}"
+        elif code in VICTIM_CODES or (state.name, rank) in self._collective_failed_t:
+            text = f"rank {rank} ended with {_exit_text(code)}"
             lead = None if code in TERMINATED else self.rules.exit_lead(state, rank, now)
             if lead and lead.is_suspected and self._cause(state, rank, text, now) is True:
                 return
@@ -197,7 +197,7 @@ class ExitRule(Rule):
             self._first(state, rank, code, now)
 
     def _cause(self, state: JobState, rank: int, text: str, now: float) -> ExitCause:
-        """Return what the other rules know of why a rank ended."""
+        """Return what the other rules have on why a rank ended."""
         if not 0 <= rank < state.size:
             return False
         found = self.rules.explain_exit(state, rank, text, now)
@@ -218,7 +218,7 @@ class ExitRule(Rule):
         if state.outcome not in (None, "dead"):
             return
         if reason in PLANNED:
-            # `outrider run` says `cancelled` of every rank that it ends, also after a failure.
+            # `outrider run` reports `cancelled` for every rank that it ends, also after a failure.
             if (state.job.launcher and reason == "cancelled") or reason in FOR_A_RESTART:
                 state.outcome = "stopped" if state.failed_t is None else "dead"
             else:
@@ -226,7 +226,7 @@ class ExitRule(Rule):
         elif state.phase == "end" and code == 0 and state.failed_t is None:
             state.outcome = "finished"
         else:
-            is_victim = code in VICTIM_CODES or (state.name, rank) in self._complained
+            is_victim = code in VICTIM_CODES or (state.name, rank) in self._collective_failed_t
             # The peers of ranks that were asked to stop lose them, and end with errors.
             follows_a_stop = is_victim and next(iter(state.exits.values()), (0,))[0] in TERMINATED
             if code != 0 and code not in TERMINATED and not follows_a_stop:
@@ -267,7 +267,7 @@ class ExitRule(Rule):
             code,
             now,
             "job.rank_exit",
-            f"rank {rank} ended with {_words(code)}",
+            f"rank {rank} ended with {_exit_text(code)}",
             "exit",
             "restart",
         )
@@ -277,14 +277,14 @@ class ExitRule(Rule):
         self._waiting.pop(state.name, None)
         self._open.pop(state.name, None)
         self._errors.forget(state.name)
-        for key in [key for key in self._complained if key[0] == state.name]:
-            del self._complained[key]
+        for key in [key for key in self._collective_failed_t if key[0] == state.name]:
+            del self._collective_failed_t[key]
 
     def advance(self, now: float) -> None:
         """Report victims without a known cause, and exits on nodes with a port that is down."""
-        for key, due in list(self._unsure.items()):
+        for key, due in list(self._kernel_wait_until.items()):
             if now >= due:
-                del self._unsure[key]
+                del self._kernel_wait_until[key]
                 self.suspicions.make_sure(key)
         for name, (rank, code, due) in sorted(self._open.items()):
             if now >= due:
@@ -315,21 +315,21 @@ class ExitRule(Rule):
                         code,
                         now,
                         "job.rank_exit",
-                        f"rank {rank} ended with {_words(code)} after its collective failed; no "
-                        "other cause was found",
+                        f"rank {rank} ended with {_exit_text(code)} after its collective failed; "
+                        "no other cause was found",
                         "victim_without_cause",
                         "restart",
                     )
 
     def next_due(self) -> float:
         """Return when `advance` has something to do. It is called after almost every signal."""
-        if not (self._waiting or self._open or self._unsure):
+        if not (self._waiting or self._open or self._kernel_wait_until):
             return inf
         return min(
             [
                 *(entry[-1] for entry in self._waiting.values()),
                 *(entry[-1] for entry in self._open.values()),
-                *self._unsure.values(),
+                *self._kernel_wait_until.values(),
             ],
             default=inf,
         )
@@ -357,7 +357,7 @@ class ExitRule(Rule):
     def _suspect_path(self, state: JobState, rank: int, code: int, node: str, now: float) -> None:
         """Suspect the path to one node on which the ranks lost their peers."""
         text = (
-            f"rank {rank} ended with {_words(code)}: most ranks that lost a peer lost it on "
+            f"rank {rank} ended with {_exit_text(code)}: most ranks that lost a peer lost it on "
             f"{node}, which still sends heartbeats"
         )
         lost = confirmation(
@@ -402,7 +402,7 @@ class ExitRule(Rule):
         if is_unexplained and error is not None:
             message = error.message
             fault, more, reason_code = message.fault, (error.evidence,), message.name
-            text = f"rank {rank} ended with {_words(code)}. {reason_of(message, subject)}"
+            text = f"rank {rank} ended with {_exit_text(code)}. {reason_of(message, subject)}"
             response = response if message.is_restarted else "page"
             culprit, repair = message.culprit or FAULTS[fault].culprit, message.repair
             if culprit in OF_A_MACHINE or culprit == "switch":
@@ -443,8 +443,8 @@ class ExitRule(Rule):
             return False
         until = state.exits.get(rank, (0, now))[1] + self.policy.exit_wait_seconds
         if key not in self.suspicions.by_key and now < until:  # a repeated report does not wait
-            self._unsure[key] = until
-        return key in self._unsure
+            self._kernel_wait_until[key] = until
+        return key in self._kernel_wait_until
 
 
 @lru_cache(maxsize=16)  # every rank of a job reports its stop
@@ -477,5 +477,5 @@ def _evidence(now: float, job: str, rank: int | None, text: str) -> Evidence:
     return confirmation(now, "process_exit", subject, text)
 
 
-def _words(code: int) -> str:
+def _exit_text(code: int) -> str:
     return f"signal {-code}" if code < 0 else f"code {code}"

@@ -42,7 +42,8 @@ TIMEOUTS_MAX = 8
 ASK_AHEAD_SECONDS = 12.0
 #: Times between further requests; the last one is repeated.
 ASK_AGAIN_SECONDS = (5.0, 25.0, 60.0, 120.0, 300.0)
-#: A job counts as suspended for this long after its scheduler has said so; then it is asked again.
+#: A job counts as suspended for this long after its scheduler has reported it; then it is asked
+#: again.
 SUSPENSION_SECONDS = 30.0
 #: A scheduler counts whole seconds, and its answers take a while: less is no news.
 SCHEDULER_CLOCK_SECONDS = 2.0
@@ -96,13 +97,13 @@ class HangRule(Rule):
     ) -> None:
         super().__init__(context)
         self._node_suspected = node_suspected
-        self._odd_gpu = odd_gpu
+        self._find_outlier_gpu = odd_gpu
         self._request = request
         #: Jobs that hang: name -> in words; and the fault they are suspected of.
         self.suspected: dict[str, str] = {}
         self._faults: dict[str, str] = {}
         #: The odd GPU of a hung job: until the job moves, older readings hold.
-        self._odd: dict[str, tuple[Subject, str]] = {}
+        self._outlier_gpus: dict[str, tuple[Subject, str]] = {}
         self._positions: dict[str, RankPositions] = {}
         self._requests: dict[str, _Requests] = {}
         self._suspensions: dict[str, _Suspension] = {}
@@ -128,7 +129,7 @@ class HangRule(Rule):
         }
 
     def job_advanced(self, state: JobState, now: float) -> None:
-        """Handle a new step; the first ones give the job its pace."""
+        """Handle a new step; the first ones give the job its step time."""
         self._progressed(state, now)
         if state.steps_seen <= PACE_STEPS + 1:
             self._wake(state)
@@ -213,7 +214,7 @@ class HangRule(Rule):
         for table in (
             self.suspected,
             self._faults,
-            self._odd,
+            self._outlier_gpus,
             self._positions,
             self._requests,
             self._suspensions,
@@ -224,7 +225,7 @@ class HangRule(Rule):
         self._wake(state)
 
     def _wake(self, state: JobState) -> None:
-        """Judge a job soon: a phase or a first pace may bring its deadline forward."""
+        """Judge a job soon: a phase or a first step time may bring its deadline forward."""
         self._judge_at(state, 0.0)
 
     def _judge_at(self, state: JobState, when: float) -> None:
@@ -368,17 +369,17 @@ class HangRule(Rule):
     # --- judgement ---
 
     def limits(self, state: JobState) -> tuple[float | None, float]:
-        """Return the seconds without progress that a job's pace and phase allow.
+        """Return the seconds without progress that a job's step time and phase allow.
 
-        None: the job has no pace.
+        None: the job has no step time.
         """
         phase = state.phase or ("train" if state.stepping else "init")
         hard = state.phase_limit(phase, self.policy)
         if phase in ("idle", "end"):
             return None, float("inf")
         usual = state.steps.value
-        # While a few ranks load data and the others wait, the pace of training counts, whatever a
-        # load may take.
+        # While a few ranks load data and the others wait, the step time of training counts,
+        # whatever a load may take.
         uses_step_time = phase == "train" or (phase == "data" and not is_loading(state))
         if (
             uses_step_time
@@ -393,7 +394,7 @@ class HangRule(Rule):
     def is_hung(self, state: JobState, now: float) -> bool:
         """Return whether a job has made no progress for longer than allowed.
 
-        Its pace, or else its phase, sets the limit.
+        Its step time, or else its phase, sets the limit.
         """
         soft, hard = self.limits(state)
         return now >= state.moved_t + (soft if soft is not None else hard)
@@ -413,7 +414,7 @@ class HangRule(Rule):
         """Judge a job; return the text of its stall if that is new."""
         soft, hard = self.limits(state)
         if soft is None and self._timeouts.get(state.name):
-            # Its own watchdog has reported a hang: no pace is needed.
+            # Its own watchdog has reported a hang: no step time is needed.
             soft = min(hard, self.policy.hang_seconds_min)
         # Times are compared as sums, the very numbers that the deadline was set for.
         soft_t, hard_t = state.moved_t + (hard if soft is None else soft), state.moved_t + hard
@@ -442,7 +443,7 @@ class HangRule(Rule):
         return text if is_new else None
 
     def _ask_ranks(self, state: JobState, first_t: float, now: float) -> None:
-        """From `first_t` on, ask the ranks of a job that stands where they are."""
+        """From `first_t` on, ask the ranks of a stalled job where they are."""
         if now < first_t:
             self._judge_at(state, first_t)
             return
@@ -483,13 +484,15 @@ class HangRule(Rule):
         settled_t = positions.settled_t(state.size)
         if now < settled_t:
             self._judge_at(state, settled_t)
-        outlier = self._odd_gpu(state.node_ranks, state.progress_t, now) or self._odd.get(
-            state.name
-        )
+        outlier = self._find_outlier_gpu(
+            state.node_ranks, state.progress_t, now
+        ) or self._outlier_gpus.get(state.name)
         if outlier is not None and outlier[0].job == state.name:
-            self._odd[state.name] = outlier
+            self._outlier_gpus[state.name] = outlier
         stuck = self._stuck.get(state.name, {})
-        culprits = Culprits(self.cluster, state, positions, stuck, self._odd.get(state.name), now)
+        culprits = Culprits(
+            self.cluster, state, positions, stuck, self._outlier_gpus.get(state.name), now
+        )
         charge = culprits.charge(phase, text, has_records=now >= settled_t)
         timeouts = [piece for _, piece in self._timeouts.get(state.name, ())]
         since = f"no progress since step {state.step}"
@@ -533,7 +536,7 @@ class HangRule(Rule):
         """Retract the suspicion of a job."""
         self.suspected.pop(state.name)
         fault = self._faults.pop(state.name)
-        self._odd.pop(state.name, None)
+        self._outlier_gpus.pop(state.name, None)
         self._timeouts.pop(state.name, None)
         self._positions.pop(state.name, None)
         self.suspicions.retract_subject(

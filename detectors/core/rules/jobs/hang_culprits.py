@@ -37,7 +37,7 @@ OddGpu = Callable[[Collection[str], float, float], tuple[Subject, str] | None]
 
 @dataclass(slots=True)
 class Charge:
-    """What a hung job is suspected of. `is_certain`: a second layer shows that it cannot go on."""
+    """What a hung job is suspected of. `is_certain`: a second layer shows that it is stuck."""
 
     subject: Subject
     text: str
@@ -51,7 +51,7 @@ class Charge:
 
 @dataclass(frozen=True, slots=True)
 class Culprits:
-    """All that is known of one job that stands.
+    """All that is known of one stalled job.
 
     Attributes:
         stuck: rank -> state of its process, a key of `STUCK_STATES`.
@@ -209,14 +209,14 @@ class Culprits:
         charge.text += f"; rank {names} waits for data, the others wait for it"
 
     def _loading_ranks(self) -> list[int]:
-        """Return the ranks that are in their data loaders while most have gone on.
+        """Return the ranks that are in their data loaders while most have moved on.
 
         Empty if a good part of the job loads.
         """
         ranks = _in_data(self.state)
         if ranks:
             return ranks if len(ranks) <= LOADING_PART * self.state.size else []
-        # A script loads its data between two steps, without any call that says so.
+        # A script loads its data between two steps, without any call that announces it.
         outside = self._busy_outside_steps()
         return [rank for rank in outside if self.positions.activity(rank) in (None, "data")]
 

@@ -34,7 +34,7 @@ EQUAL_STEPS_FINE = 5
 #: this many times the longest.
 EQUAL_RUN_TIMES = 3
 #: Equal losses in a job whose loss has hardly changed before: programs report a constant until they
-#: know better. Watched only.
+#: have a real value. Watched only.
 NEVER_CHANGED_STEPS = 50
 #: Losses of exactly 0 in a row, after real ones (above `REAL_LOSS`), that mean NaN: trainers
 #: that filter NaN print 0.
@@ -65,21 +65,21 @@ UNCHANGED_UPDATES = 8
 REPLICAS_MIN = 4
 #: Steps in which all replicas agreed before one that differs is a fault.
 AGREED_STEPS = 8
-#: Steps remembered at which earlier attempts of a job were spoiled.
+#: Steps remembered at which earlier attempts of a job were corrupted.
 SPOILED_MAX = 64
 
-#: Reasons for `job.loss_stagnant`; a later one says more.
+#: Reasons for `job.loss_stagnant`; a later one is stronger.
 _STAGNANT = ("", "trend", "reference", "flat", "trend_and_reference", "equal", "idle", "frozen")
-_OF_COURSE = ("trend", "reference", "trend_and_reference")
-#: Stands for the attempt of a series that a restarted witness has from its memory.
+_TREND_REASONS = ("trend", "reference", "trend_and_reference")
+#: Placeholder for the attempt of a series that a restarted witness has from its memory.
 _RECALLED = "(recalled)"
 #: Loss and gradient norm of one rank in one step.
-_Figures = tuple[float, float | None]
+_StepMetrics = tuple[float, float | None]
 
 
 @dataclass(slots=True)
 class _Series:
-    """The figures of one attempt of a job."""
+    """The metrics of one attempt of a job."""
 
     incarnation: str
     #: The newest losses, as many as make a flat one.
@@ -128,7 +128,7 @@ class _Series:
     #: The last step with a finite loss before that.
     finite_step: int = -1
     bad_steps: int = 0
-    #: Figures of each rank in the present step; for how many steps in a row all ranks agreed.
+    #: Metrics of each rank in the present step; for how many steps in a row all ranks agreed.
     rank_losses: dict[int, float] = field(default_factory=dict)
     rank_norms: dict[int, float] = field(default_factory=dict)
     agreed: dict[str, int] = field(default_factory=dict)
@@ -145,11 +145,11 @@ class LossRule:
         self.policy = context.policy
         self.rules = context.rules
         self._series: dict[str, _Series] = {}
-        #: job -> first spoiled step -> attempts in which it was the first.
-        self._spoiled: dict[str, dict[int, set[int]]] = {}
+        #: job -> first corrupted step -> attempts in which it was the first.
+        self._corrupted_steps: dict[str, dict[int, set[int]]] = {}
 
     def knows(self, job: str) -> bool:
-        """Return whether the job has reported figures before.
+        """Return whether the job has reported metrics before.
 
         Only then does their absence mean something.
         """
@@ -167,7 +167,7 @@ class LossRule:
         for name, known in memory.losses.items():
             state = self.cluster.jobs.get(name)
             if state is not None and state.launch == known.launch:
-                # As of an attempt before: the next step shows whether the run goes on.
+                # As of an attempt before: the next step shows whether the run continues.
                 self._series[name] = series = _Series(_RECALLED, deque(), Course())
                 series.course.recall(known)
 
@@ -195,7 +195,7 @@ class LossRule:
             self._parameters(state, series, signal.rank, payload, now)
         loss, norm = payload.loss, payload.grad_norm
         has_loss = loss is not UNSET
-        # Most figures are numbers already, and this runs for each step of each rank.
+        # Most metrics are numbers already, and this runs for each step of each rank.
         if not isinstance(loss, float):
             loss = as_figure(loss) if has_loss else None
         if not isinstance(norm, float):
@@ -251,7 +251,7 @@ class LossRule:
                 self._suspect(state, "job.loss_nan", now, text, "loss_missing")
 
     def can_note(self, state: JobState, steps: NodeSteps) -> bool:
-        """Return whether `step` would only keep the ranks' figures, because nothing is wrong."""
+        """Return whether `step` would only keep the ranks' metrics, because nothing is wrong."""
         series, shared, per_rank = self._series.get(state.name), steps.shared, steps.each
         if series is None:
             return (
@@ -308,7 +308,7 @@ class LossRule:
                 and bool(series.rank_losses.keys() - {rank})
             )
         elif bad_loss and series.nan[0] == step and series.nan[1] != signal.rank:
-            # Several ranks in one step: the reduced sum was spoiled.
+            # Several ranks in one step: the reduced sum was corrupted.
             series.nan = (step, None)
             series.nan_alone = False
         what = "loss" if bad_loss else f"gradient norm of {norm_steps} reports in a row"
@@ -359,7 +359,7 @@ class LossRule:
         if series.nan_alone:
             self._suspect(state, "job.loss_nan", now, text, "not_finite_on_rank", rank=rank)
             return
-        corrupted = self._spoiled.setdefault(state.name, {})
+        corrupted = self._corrupted_steps.setdefault(state.name, {})
         if step not in corrupted and len(corrupted) >= SPOILED_MAX:
             corrupted.clear()
         attempts = corrupted.setdefault(step, set())
@@ -481,10 +481,10 @@ class LossRule:
             why = "trend"
             text = f"{trend}; that is a trend alone, which a run that has converged has too"
         else:
-            if series.stagnant in _OF_COURSE:
+            if series.stagnant in _TREND_REASONS:
                 self._not_stagnant(state, series, series.stagnant, "the loss changes again", now)
             return
-        if series.stagnant in _OF_COURSE and series.stagnant != why:
+        if series.stagnant in _TREND_REASONS and series.stagnant != why:
             series.stagnant = ""
         self._stagnant(state, series, why, text, why, "page" if trend and far else "watch", now)
 
@@ -506,7 +506,7 @@ class LossRule:
         response: str | None,
         now: float,
     ) -> None:
-        """Suspect a stagnant loss, unless that is suspected for a reason that says more."""
+        """Suspect a stagnant loss, unless that is suspected for a stronger reason."""
         if _STAGNANT.index(why) > _STAGNANT.index(series.stagnant):
             series.stagnant = why
             self._suspect(state, "job.loss_stagnant", now, text, code, response=response)
@@ -603,7 +603,13 @@ class LossRule:
     # --- replicas ---
 
     def _replica(
-        self, state: JobState, series: _Series, step: int, rank: int, metrics: _Figures, now: float
+        self,
+        state: JobState,
+        series: _Series,
+        step: int,
+        rank: int,
+        metrics: _StepMetrics,
+        now: float,
     ) -> None:
         """Compare ranks that always report one loss, or one gradient norm.
 
@@ -699,7 +705,7 @@ class LossRule:
 def _is_skipped(series: _Series, payload: StepPayload) -> bool:
     """Return whether the loss scaler left this step out.
 
-    The trainer says so, or its scale fell and there is no loss.
+    The trainer reports it, or its scale fell and there is no loss.
     """
     scale = payload.scale
     fell = scale is not None and series.scale is not None and scale < series.scale
@@ -711,7 +717,7 @@ def _is_skipped(series: _Series, payload: StepPayload) -> bool:
 
 
 def _why_frozen(payload: StepPayload) -> str:
-    """Return what a step's figures say of parameters that do not change, as a clause."""
+    """Return what a step's metrics show of parameters that do not change, as a clause."""
     norm = as_figure(payload.grad_norm)
     if as_figure(payload.lr) == 0:
         return ", and the learning rate is 0"

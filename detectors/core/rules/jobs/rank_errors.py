@@ -15,7 +15,8 @@ LATE_STEP_SECONDS: Final = 5.0
 #: Errors kept of one job, and jobs with errors. The first ones are the causes.
 ERRORS_MAX: Final = 256
 JOBS_MAX: Final = 10_000
-#: Exit codes that last words explain: the program's own, and SIGABRT. Other signals say more.
+#: Exit codes that trailing errors explain: the program's own, and SIGABRT. Other signals are more
+#: specific.
 _OWN_EXITS: Final = frozenset({*range(1, 129), *range(160, 256), -6, 134})
 
 
@@ -31,7 +32,7 @@ class RankError:
 _ErrorsOfJob = dict[int | str | None, RankError]
 
 
-def _of_rank(errors: _ErrorsOfJob, rank: int, node: str | None) -> RankError | None:
+def _error_of_rank(errors: _ErrorsOfJob, rank: int, node: str | None) -> RankError | None:
     """Return a rank's error; that of the last rank that was kept if there was no room for it."""
     own = errors.get(rank) or errors.get(node)
     return own or (next(reversed(errors.values())) if len(errors) >= ERRORS_MAX else None)
@@ -52,13 +53,13 @@ def _replaces(message: Message, known: Message, signal: Signal) -> bool:
 
 
 class RankErrors:
-    """The first telling error of each rank since its job last made a step, and its last words."""
+    """Each rank's first informative error since its job's last step, and its trailing error."""
 
     def __init__(self, messages: MessageBook) -> None:
         self._messages = messages
         self._errors: dict[str, _ErrorsOfJob] = {}
-        self._last_words: dict[str, _ErrorsOfJob] = {}
-        #: Job -> rank -> the exception that ended it, also if the catalogue does not know it.
+        self._trailing_errors: dict[str, _ErrorsOfJob] = {}
+        #: Job -> rank -> the exception that ended it, also if the catalogue has no entry for it.
         self._exceptions: dict[str, dict[int, Evidence]] = {}
 
     def add_exception(self, state: JobState, rank: int, text: str, now: float) -> None:
@@ -81,14 +82,14 @@ class RankErrors:
         message, is_trailing_error = self._entry(text, payload)
         if message is None or message.role != "cause" or message.log != "job":
             return
-        jobs = self._last_words if is_trailing_error else self._errors
+        jobs = self._trailing_errors if is_trailing_error else self._errors
         if state.name not in jobs and len(jobs) >= JOBS_MAX:
             del jobs[next(iter(jobs))]
         errors = jobs.setdefault(state.name, {})
         who = signal.node if signal.rank is None else signal.rank
         known = errors.get(who)
         if payload.withdrawn:
-            # What follows an exit is the launcher's report, not a sign that the rank went on.
+            # What follows an exit is the launcher's report, not a sign that the rank continued.
             has_ended = bool(state.exits) if signal.rank is None else signal.rank in state.exits
             if known is not None and known.message.name == message.name and not has_ended:
                 del errors[who]
@@ -101,7 +102,7 @@ class RankErrors:
             errors[who] = RankError(message, confirmation(now, "rank_error", subject, text))
 
     def _entry(self, text: str, payload: RankErrorPayload) -> tuple[Message | None, bool]:
-        """Return the entry of a report, and whether it counts only as a rank's last words."""
+        """Return the entry of a report, and whether it counts only as a rank's trailing error."""
         if payload.last_words:
             return self._messages.named(payload.last_words), True
         if payload.message and (message := self._messages.named(payload.message)):
@@ -113,22 +114,22 @@ class RankErrors:
     def of(
         self, state: JobState, rank: int, code: int, *, or_of_peer: bool = False
     ) -> RankError | None:
-        """Return what explains the exit of a rank with a code: an error, or else its last words.
+        """Return what explains a rank's exit with a code: an error, or else its trailing error.
 
         Args:
             or_of_peer: if the rank has no error, the first of its job counts.
         """
         errors = self._errors.get(state.name, {})
         node = state.slots[rank][0] if 0 <= rank < state.size else None
-        own = _of_rank(errors, rank, node)
+        own = _error_of_rank(errors, rank, node)
         error = own or (next(iter(errors.values()), None) if or_of_peer else None)
         if error is not None or code not in _OWN_EXITS:
             return error
-        return _of_rank(self._last_words.get(state.name, {}), rank, node)
+        return _error_of_rank(self._trailing_errors.get(state.name, {}), rank, node)
 
     def job_advanced(self, job: str, now: float) -> None:
         """Forget the errors that a job has survived."""
-        for jobs in (self._errors, self._last_words):
+        for jobs in (self._errors, self._trailing_errors):
             if errors := jobs.get(job):
                 since = now - LATE_STEP_SECONDS
                 jobs[job] = {
@@ -138,5 +139,5 @@ class RankErrors:
     def forget(self, job: str) -> None:
         """Forget all errors of a job."""
         self._errors.pop(job, None)
-        self._last_words.pop(job, None)
+        self._trailing_errors.pop(job, None)
         self._exceptions.pop(job, None)

@@ -22,13 +22,13 @@ from outrider.incidents import ReplayVerdict, Verdict, VoteDetails, confirmation
 from outrider.protocol.wire import ReplayPlan
 from outrider.signals import NUMBER, FiguresPayload, Signal, SnapshotPayload, Subject, as_figure
 
-#: The figures of further ranks are waited for so many seconds, and so many usual steps: a fault of
+#: The metrics of further ranks are waited for so many seconds, and so many usual steps: a fault of
 #: one rank reaches the others' losses in the next step.
 WAIT_SECONDS: Final = 5.0
 WAIT_STEPS: Final = 2
 #: A jump of fewer steps is not the cause of a lasting spike.
 LASTING_STEPS: Final = 8
-#: A rank reports the figures of so many steps after a jump.
+#: A rank reports the metrics of so many steps after a jump.
 STEPS_AFTER: Final = 3
 #: How long a witness votes for the drain of a node; its incident lasts until the release.
 VOTE_SECONDS: Final = 60.0
@@ -40,13 +40,13 @@ class _Stage(Enum):
     COLLECTING = auto()
     ASKED = auto()
     REPLAYING = auto()
-    #: The verdict is `job.bad_batch`, which says all that the loss of this attempt could.
+    #: The verdict is `job.bad_batch`, which covers all that the loss of this attempt could.
     EXPLAINED = auto()
     DECLINED = auto()
 
 
 @dataclass(slots=True)
-class _OddSteps:
+class _AnomalousSteps:
     """Steps of one rank that are wrong from `onset` on. `by_loss`: that one by its own loss."""
 
     onset: int
@@ -56,14 +56,14 @@ class _OddSteps:
 
 @dataclass(slots=True, kw_only=True)
 class _Case:
-    """One spoiled loss, from its suspicion to the verdict.
+    """One corrupted loss, from its suspicion to the verdict.
 
     Attributes:
         incarnation: the attempt that it was found in; `current`: the newest one.
         held: fault -> its own response, for those of the newest attempt that are only watched.
         first_ranks: those that reported the step `onset`.
         suspects: rank -> where it ran, for those whose own loss went wrong first.
-        resumed: the newest attempt has gone back for the replay.
+        resumed: the newest attempt has rolled back for the rerun.
     """
 
     fault: str
@@ -83,20 +83,20 @@ class _Case:
 
 
 class ReplayRule(Rule):
-    """Ask for replays and judge them, for one witness."""
+    """Ask for reruns and judge them, for one witness."""
 
     def __init__(self, context: RuleContext) -> None:
         super().__init__(context)
         #: Job -> its newest attempt, and for each rank the steps that are wrong now.
-        self._odd: dict[str, tuple[str, dict[int, _OddSteps]]] = {}
+        self._anomalies: dict[str, tuple[str, dict[int, _AnomalousSteps]]] = {}
         self._cases: dict[str, _Case] = {}
 
     def reads(self) -> Mapping[str, Handler]:
-        return {"figures": self._figures, "snapshot": self._snapshot}
+        return {"figures": self._on_rank_metrics, "snapshot": self._snapshot}
 
     # --- what the ranks report ---
 
-    def _figures(self, signal: Signal, payload: FiguresPayload, now: float) -> None:
+    def _on_rank_metrics(self, signal: Signal, payload: FiguresPayload, now: float) -> None:
         state = self.cluster.job_of(signal, payload, now)
         rank = signal.rank
         if state is None or rank is None or not self._is_allowed(state):
@@ -114,13 +114,13 @@ class ReplayRule(Rule):
             known = anomalies.get(rank)
             earlier = known.steps if known is not None and known.onset == onset else {}
             if len(earlier) <= 2 * len(steps):
-                anomalies[rank] = _OddSteps(onset, payload.by_loss, earlier | steps)
+                anomalies[rank] = _AnomalousSteps(onset, payload.by_loss, earlier | steps)
             if (
                 case is not None
                 and case.stage is _Stage.COLLECTING
                 and len(anomalies) == state.size
             ):
-                self._hurry(state, case, now)
+                self._end_wait_early(state, case, now)
         elif payload.state == "replayed" and case is not None and case.stage is _Stage.REPLAYING:
             case.after[rank] = steps
             case.can_skip &= payload.can_skip
@@ -155,7 +155,7 @@ class ReplayRule(Rule):
                 held={fault: response},
             )
             self._wait(case, _waited(state, now))
-            self._hurry(state, case, now)
+            self._end_wait_early(state, case, now)
         match case.stage:
             case _Stage.COLLECTING:
                 return "watch" if fault == case.fault else None
@@ -169,22 +169,22 @@ class ReplayRule(Rule):
                 return "watch" if case.stage is _Stage.EXPLAINED else None
 
     def new_attempt(self, state: JobState, now: float) -> None:
-        if state.name in self._odd or state.name in self._cases:
+        if state.name in self._anomalies or state.name in self._cases:
             self._follow(state)
 
-    def _follow(self, state: JobState) -> dict[int, _OddSteps]:
+    def _follow(self, state: JobState) -> dict[int, _AnomalousSteps]:
         """Return the wrong steps of the job's newest attempt, which any signal may have begun."""
-        incarnation, anomalies = self._odd.get(state.name, ("", {}))
+        incarnation, anomalies = self._anomalies.get(state.name, ("", {}))
         if incarnation != state.incarnation:
             self._forget_ended_jobs()
             anomalies = {}
-            self._odd[state.name] = (state.incarnation, anomalies)
+            self._anomalies[state.name] = (state.incarnation, anomalies)
             case = self._cases.get(state.name)
             if case is not None and case.current != state.incarnation:
-                self._begin_replay(state, case)
+                self._begin_rerun(state, case)
         return anomalies
 
-    def _begin_replay(self, state: JobState, case: _Case) -> None:
+    def _begin_rerun(self, state: JobState, case: _Case) -> None:
         if case.stage not in (_Stage.ASKED, _Stage.REPLAYING):
             del self._cases[state.name]
             return
@@ -213,8 +213,8 @@ class ReplayRule(Rule):
         case.due = min(case.due, until)
         self.wake_at(case.due)
 
-    def _hurry(self, state: JobState, case: _Case, now: float) -> None:
-        """End the wait for the ranks' figures if all have reported a step that is not finite."""
+    def _end_wait_early(self, state: JobState, case: _Case, now: float) -> None:
+        """End the wait for the ranks' metrics if all have reported a step that is not finite."""
         anomalies = self._follow(state)
         if len(anomalies) == state.size and all(
             _first_nan(anomaly) is not None for anomaly in anomalies.values()
@@ -240,10 +240,10 @@ class ReplayRule(Rule):
     def _is_past(state: JobState, case: _Case) -> bool:
         return case.plan is not None and state.step >= case.plan.last
 
-    # --- the replay ---
+    # --- the rerun ---
 
     def _ask(self, state: JobState, case: _Case, now: float) -> None:
-        """Ask for the replay, if the ranks' figures show where the loss went wrong."""
+        """Ask for the rerun, if the ranks' metrics show where the loss went wrong."""
         suspicion = self._suspicion(state, case.fault, case.incarnation)
         if suspicion is None:
             del self._cases[state.name]
@@ -406,7 +406,7 @@ class ReplayRule(Rule):
         return self.thresholds.is_ongoing and self.policy.replays(state.name)
 
     def _is_outdated(self, state: JobState, case: _Case, fault: str) -> bool:
-        """Return whether a case gives way to another spoiled loss of the same attempt."""
+        """Return whether a case gives way to another corrupted loss of the same attempt."""
         if case.stage is _Stage.DECLINED and fault != case.fault:
             return True
         is_waiting = case.stage in (_Stage.ASKED, _Stage.DECLINED)
@@ -443,7 +443,7 @@ class ReplayRule(Rule):
         )
 
     def _release_held(self, state: JobState, case: _Case, now: float) -> None:
-        """Give the suspicions that waited for a replay their own responses."""
+        """Give the suspicions that waited for a rerun their own responses."""
         for fault, response in case.held.items():
             if (known := self._suspicion(state, fault, case.current)) is not None:
                 self._revise(known, state, response, now)
@@ -459,18 +459,18 @@ class ReplayRule(Rule):
             known.details.replay = None
 
     def _forget_ended_jobs(self) -> None:
-        for table in (self._odd, self._cases):
+        for table in (self._anomalies, self._cases):
             for name in table.keys() - self.cluster.jobs.keys():
                 del table[name]
 
 
 def _waited(state: JobState, now: float) -> float:
-    """Return until when the figures of further ranks are waited for."""
+    """Return until when the metrics of further ranks are waited for."""
     return now + WAIT_SECONDS + WAIT_STEPS * (state.steps.value or 0.0)
 
 
-def _first_nan(anomaly: _OddSteps) -> int | None:
-    """Return a rank's first step from its onset on with a figure that is not finite."""
+def _first_nan(anomaly: _AnomalousSteps) -> int | None:
+    """Return a rank's first step from its onset on with a metric that is not finite."""
     steps = (
         step
         for step, metrics in anomaly.steps.items()

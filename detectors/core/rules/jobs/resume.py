@@ -26,7 +26,7 @@ from outrider.signals import (
     as_figure,
 )
 
-#: Causes of copies and snapshots that are made because a job stands still: they are no progress.
+#: Causes of copies and snapshots that are made because a job is stalled: they are no progress.
 RESCUES = frozenset({"stall", "exception", "copy", "publish", "alone", "emergency"})
 #: Snapshots of a job whose contents are remembered.
 SNAPSHOTS_MAX = 64
@@ -80,7 +80,7 @@ SCHEDULE_END = 0.98
 
 
 class _Report(msgspec.Struct, frozen=True, gc=False):
-    """Figures of one step."""
+    """Metrics of one step."""
 
     step: int
     loss: float | None
@@ -164,7 +164,7 @@ class ResumeRule:
                     key=Subject(job=state.name),
                     incarnation="",
                 )
-            case "gone_back":  # for a replay; the later snapshots were set aside
+            case "gone_back":  # for a rerun; the later snapshots were set aside
                 history.committed = {
                     at: commit for at, commit in history.committed.items() if at <= step
                 }
@@ -183,13 +183,13 @@ class ResumeRule:
     def step(self, state: JobState, signal: Signal, payload: StepPayload, now: float) -> None:
         """Judge a finished step.
 
-        The first ones after a resume must go on from where the job stopped.
+        The first ones after a resume must continue from where the job stopped.
         """
         if not state.newest:
             return
         value = signal.value
         history = self._histories.get(state.name)
-        # Most figures are numbers already, and this runs for each step.
+        # Most metrics are numbers already, and this runs for each step.
         loss = payload.loss if isinstance(payload.loss, float) else as_figure(payload.loss)
         rate = payload.lr if isinstance(payload.lr, float) else as_figure(payload.lr)
         if history is None:
@@ -202,7 +202,7 @@ class ResumeRule:
         if history.incarnation != state.incarnation:
             self._new_attempt(state, history)
         if step <= 1:
-            self._afresh(state, history, step, now)
+            self._suspect_start_from_scratch(state, history, step, now)
         history.last = step
         if history.before is not None:
             self._compare(state, history, step, loss, rate, now)
@@ -216,7 +216,7 @@ class ResumeRule:
             history.reports.append(_Report(step, loss, rate))
 
     def _new_attempt(self, state: JobState, history: _History) -> None:
-        """Compare with the attempt before, in a log, whose lines may not say what was restored.
+        """Compare with the attempt before, in a log, whose lines may not show what was restored.
 
         Live, a job that restores nothing may be a new experiment under an old name.
         """
@@ -226,7 +226,9 @@ class ResumeRule:
             history.restored = None
             history.after = []
 
-    def _afresh(self, state: JobState, history: _History, step: int, now: float) -> None:
+    def _suspect_start_from_scratch(
+        self, state: JobState, history: _History, step: int, now: float
+    ) -> None:
         """Suspect a job with snapshots that begins at step 0 again and reports no restore."""
         newest = max(history.committed, default=-1)
         if newest > 1 and history.last > newest // 2:

@@ -50,8 +50,8 @@ class Persistence(Generic[T]):
 
     def __init__(self) -> None:
         self.steps: deque[Collection[T]] = deque(maxlen=WINDOW)
-        #: Slow and other steps since its sum was last 0. The sum is made anew of them, because the
-        #: rate is hardly known at first.
+        #: Slow and other steps since its sum was last 0. The sum is recomputed from them, because
+        #: the rate is hardly known at first.
         self._counts: dict[T, tuple[int, int]] = {}
         #: How often one became slow, and could have. The first values stand for a calm job.
         self._onsets = 0.1
@@ -112,7 +112,7 @@ class _Finding(NamedTuple):
 
 
 @dataclass(slots=True)
-class _Pace:
+class _StepTiming:
     """The present step of one attempt, and what is known of those before it."""
 
     incarnation: str
@@ -125,7 +125,7 @@ class _Pace:
     data: dict[int, float] = field(default_factory=dict)
     stage: dict[int, int] = field(default_factory=dict)
     seconds: float = 0.0
-    #: Mean own work of the ranks in the first steps, and in the newest ones.
+    #: Mean compute time of the ranks in the first steps, and in the newest ones.
     first_work: Median = field(default_factory=lambda: Median(BASE_STEPS))
     last_work: Median = field(default_factory=lambda: Median(WINDOW))
     ranks: Persistence[int] = field(default_factory=Persistence)
@@ -150,14 +150,14 @@ SlowRank = tuple[str, int | None, str]
 
 
 class StragglerRule:
-    """Judge the pace of jobs for one witness."""
+    """Judge the step time of jobs for one witness."""
 
     def __init__(self, context: RuleContext) -> None:
         self.cluster = context.cluster
         self.suspicions = context.suspicions
         self.thresholds = context.suspicions.thresholds
         self.policy = context.policy
-        self._paces: dict[str, _Pace] = {}
+        self._paces: dict[str, _StepTiming] = {}
 
     def remember(self, memory: EngineMemory) -> None:
         """Add the levels of each job that runs."""
@@ -175,10 +175,10 @@ class StragglerRule:
                 timing.whole.recall(known)
 
     def start_over(self, state: JobState) -> None:
-        """Forget the pace of a job whose steps count from 0 again; its suspicions end as usual."""
+        """Forget the step time of a job whose steps restart at 0; its suspicions end as usual."""
         if (timing := self._paces.get(state.name)) is not None:
             whole = JobPace(self.policy)
-            self._paces[state.name] = _Pace(
+            self._paces[state.name] = _StepTiming(
                 timing.incarnation, whole, timing.work, suspected=timing.suspected
             )
 
@@ -250,16 +250,16 @@ class StragglerRule:
             pace.data.update(zip(steps.ranks, per_rank.data_s, strict=True))
             pace.other_seconds = per_rank.step_s[-1] if per_rank.step_s else 0.0
 
-    def _begin_attempt(self, state: JobState, before: _Pace | None) -> _Pace:
+    def _begin_attempt(self, state: JobState, before: _StepTiming | None) -> _StepTiming:
         work = state.launch, state.size
         continues = before is not None and before.work == work and self.thresholds.sees_jobs
         whole = before.whole if before is not None and continues else JobPace(self.policy)
-        timing = self._paces[state.name] = _Pace(state.incarnation, whole, work)
+        timing = self._paces[state.name] = _StepTiming(state.incarnation, whole, work)
         return timing
 
     # --- one step is complete ---
 
-    def _close(self, state: JobState, timing: _Pace, now: float) -> tuple[SlowRank, ...]:
+    def _close(self, state: JobState, timing: _StepTiming, now: float) -> tuple[SlowRank, ...]:
         has_parts = timing.compute or timing.wait or timing.data
         if not (has_parts or timing.of_ranks or timing.of_loaders or timing.lasted):
             # Only the whole job has a time, as in a log.
@@ -287,7 +287,7 @@ class StragglerRule:
             timing.compute, timing.wait, timing.data = {}, {}, {}
         return tuple(self._slow_gpus(state, timing.of_ranks)) if has_ranks else ()
 
-    def _watch_first(self, timing: _Pace, findings: list[_Finding]) -> list[_Finding]:
+    def _watch_first(self, timing: _StepTiming, findings: list[_Finding]) -> list[_Finding]:
         """Let findings page only once they have lasted: a busy host holds up a few short steps."""
         before = timing.lasted
         first = (WINDOW - 1) * timing.seconds
@@ -311,14 +311,14 @@ class StragglerRule:
             elif finding.subject.node is not None:
                 yield finding.subject.node, None, finding.text
 
-    def _judge_ranks(self, state: JobState, timing: _Pace) -> list[_Finding]:
-        """Compare each rank's own work with that of its equals, and the stages with each other."""
+    def _judge_ranks(self, state: JobState, timing: _StepTiming) -> list[_Finding]:
+        """Compare each rank's compute time with its peers', and the stages with each other."""
         own = timing.compute
         if len(own) < 3:
             own = {rank: max(timing.seconds - value, 0.0) for rank, value in timing.wait.items()}
         stages = _stages(state, timing, own)
         usual: dict[int, float] = {}
-        #: Slow rank -> the time of its equals.
+        #: Slow rank -> the time of its peers.
         slow: dict[int, float] = {}
         for number, members in stages.items():
             if times := [own[rank] for rank in members if rank in own]:
@@ -345,7 +345,7 @@ class StragglerRule:
         return findings
 
     def _blame(
-        self, state: JobState, timing: _Pace, own: dict[int, float], slow: dict[int, float]
+        self, state: JobState, timing: _StepTiming, own: dict[int, float], slow: dict[int, float]
     ) -> list[_Finding]:
         """Return a finding for each slow rank, or for its node if several ranks there are slow."""
         by_node: dict[str, list[int]] = {}
@@ -401,7 +401,7 @@ class StragglerRule:
     def _judge_stages(
         self,
         state: JobState,
-        timing: _Pace,
+        timing: _StepTiming,
         stages: Mapping[int, Collection[int]],
         usual: dict[int, float],
     ) -> list[_Finding]:
@@ -424,7 +424,7 @@ class StragglerRule:
         subject = Subject(job=state.name)
         return [_Finding("job.straggler", subject, text, "uneven_stage", "app", "watch")]
 
-    def _judge_loaders(self, state: JobState, timing: _Pace, usual: float) -> list[_Finding]:
+    def _judge_loaders(self, state: JobState, timing: _StepTiming, usual: float) -> list[_Finding]:
         """Return a finding for each of the few ranks that wait for data longer than is `usual`."""
         least = max(
             self.policy.data_wait_ratio * timing.seconds or math.inf,
@@ -450,7 +450,7 @@ class StragglerRule:
             for rank in sorted(timing.starved.found)[:NODES_MAX]
         ]
 
-    def _is_between_steps(self, timing: _Pace) -> bool:
+    def _is_between_steps(self, timing: _StepTiming) -> bool:
         """Return whether rank 0 spent its data time while the others were in their step."""
         return (
             self.thresholds.sees_jobs
@@ -458,7 +458,7 @@ class StragglerRule:
         )
 
     def _judge_whole(
-        self, state: JobState, timing: _Pace, data_seconds: float, *, is_explained: bool
+        self, state: JobState, timing: _StepTiming, data_seconds: float, *, is_explained: bool
     ) -> list[_Finding]:
         """Return the finding about a slow job, unless its ranks explain that."""
         found = timing.whole.add(timing.seconds, data_seconds)
@@ -490,7 +490,9 @@ class StragglerRule:
             return f"; that costs about {100 * share:.0f} % of the job's time"
         return f"; that costs about {share * 24 * state.size:.0f} GPU-hours a day"
 
-    def _vote(self, state: JobState, timing: _Pace, findings: list[_Finding], now: float) -> None:
+    def _vote(
+        self, state: JobState, timing: _StepTiming, findings: list[_Finding], now: float
+    ) -> None:
         """Suspect what was found, and retract the rest."""
         keys = {finding.key for finding in findings}
         for fault, key in sorted(timing.suspected - keys, key=str):
@@ -521,7 +523,7 @@ class StragglerRule:
 
 
 def _stages(
-    state: JobState, timing: _Pace, ranks: Collection[int]
+    state: JobState, timing: _StepTiming, ranks: Collection[int]
 ) -> Mapping[int, Collection[int]]:
     """Return the ranks that do the same work, by a number of their stage."""
     if groups := state.groups.get("dp"):
@@ -534,8 +536,8 @@ def _stages(
     return stages
 
 
-def _likely_cause(timing: _Pace, found: Slowness) -> str:
-    """Return in words where a slow job loses its time, if its ranks report their own work."""
+def _likely_cause(timing: _StepTiming, found: Slowness) -> str:
+    """Return in words where a slow job loses its time, if its ranks report their compute time."""
     before, now = timing.first_work.value, timing.last_work.value
     if not before or not now:
         return ""
@@ -547,5 +549,5 @@ def _likely_cause(timing: _Pace, found: Slowness) -> str:
 
 
 def _least_slow(usual: float, limits: ReadingLimits) -> float:
-    """Return the time of own work above which a rank is slow."""
+    """Return the compute time above which a rank is slow."""
     return max(limits.straggler_ratio * usual, usual + limits.straggler_seconds_min)

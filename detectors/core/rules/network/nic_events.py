@@ -35,7 +35,7 @@ class NicEvents:
                 self._table.note(port, signal, now, words)
                 text = f"the slot gives {port.nic} of {port.node} less power than it asks for"
                 self._table.degrade(port, now, text, "slot_power", response="watch")
-            case "nic_command" if not _is_refusal_right(payload.command, payload.status):
+            case "nic_command" if not _is_expected_rejection(payload.command, payload.status):
                 self._table.note(port, signal, now, words)
                 text = f"{port.nic} of {port.node} refused the command {payload.command}"
                 self._table.degrade(port, now, text, "refused_command", response="watch")
@@ -67,11 +67,11 @@ class NicEvents:
 
 
 def is_refused_rightly(data: SignalData) -> bool:
-    """Return whether a device refused a command that was wrong, so that the device is sound."""
-    return _is_refusal_right(data.get("command"), data.get("status"))
+    """Return whether a device refused a command that was wrong, so that the device is healthy."""
+    return _is_expected_rejection(data.get("command"), data.get("status"))
 
 
-def _is_refusal_right(command: object, status: object) -> bool:
+def _is_expected_rejection(command: object, status: object) -> bool:
     return _READS_REGISTER in str(command) or str(status).startswith("bad")
 
 

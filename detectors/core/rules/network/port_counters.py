@@ -19,7 +19,7 @@ ERROR_RATES: Final = {
     "crc": (10.0, "packets with a wrong CRC"),
     # Only what other ports do not have, and what was not broken (and marked so) elsewhere.
     "receive_errors": (1.0, "broken packets received"),
-    # Blocks that error correction could not mend: each is a lost packet. A healthy link has none
+    # Blocks that error correction could not fix: each is a lost packet. A healthy link has none
     # for hours (IEEE 802.3: a frame loss below 1e-10); a link that trains has some.
     "uncorrectable": (10.0, "blocks beyond correction (lost packets)"),
 }
@@ -33,7 +33,7 @@ TRANSPORT_RATES: Final = {
     "bad_connections": (0.0, "unresponsive or impaired connections"),
 }
 #: They count for the whole path, and the peers of a node that died have them until their retries
-#: are used up, for about half a minute. So they page only if they go on for this long.
+#: are used up, for about half a minute. So they page only if they continue for this long.
 TRANSPORT_SECONDS: Final = 60.0
 #: Packets sent again in a second from which a port loses packets. That alone is no fault, but it is
 #: where this share of a leaf's ports does so, and at most the rest of that share elsewhere.
@@ -71,7 +71,7 @@ TOGETHER_MAX: Final = 256
 #: Other ports whose rates are looked at for their median, and how long it holds.
 COMPARED_MAX: Final = 512
 MEDIAN_SECONDS: Final = 10.0
-#: Suspicions from counters end after this unless the counters go on growing.
+#: Suspicions from counters end after this unless the counters keep growing.
 COUNTED_SECONDS: Final = 900.0
 HOUR_SECONDS: Final = 3600.0
 #: A single reading over so long is as good as two in a row: agents read each 15 to 30 s.
@@ -100,7 +100,7 @@ class PortCounters:
         #: Counter -> (when it was worked out, median of the ports' rates).
         self._medians: dict[str, tuple[float, float]] = {}
         #: Ports with errors of their own, ports that send pause frames, and ports that receive them
-        #: -> until when, unless it goes on.
+        #: -> until when, unless it continues.
         self._faulty: dict[PortKey, float] = {}
         self._senders: dict[PortKey, float] = {}
         self._paused: dict[PortKey, float] = {}
@@ -181,7 +181,7 @@ class PortCounters:
         """
         if payload.up is False:
             if port.down_since is not None and alarms:
-                port.module = _words(alarms)
+                port.module = _alarms_text(alarms)
                 self._table.note(port, signal, now, port.module)
             alarms = [alarm for alarm in alarms if not alarm.startswith(_LIGHT)]
         if not alarms:
@@ -190,7 +190,7 @@ class PortCounters:
             return
         severe = [alarm for alarm in alarms if not alarm.endswith("_warning")]
         which = _module_name(payload.module)
-        text = f"the module of {port.name}{which} reports: {_words(severe or alarms)}"
+        text = f"the module of {port.name}{which} reports: {_alarms_text(severe or alarms)}"
         self._table.note(port, signal, now, text)
         self._table.degrade(port, now, text, "module", response="page" if severe else "watch")
 
@@ -467,7 +467,7 @@ def _lane(port: Port) -> str:
     return f", most bad blocks on lane {''.join(filter(str.isdecimal, worst.partition('lane')[2]))}"
 
 
-def _words(alarms: list[str]) -> str:
+def _alarms_text(alarms: list[str]) -> str:
     return ", ".join(alarms[:6]).replace("_", " ")
 
 

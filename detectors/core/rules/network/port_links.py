@@ -42,7 +42,7 @@ PEER_ERROR_SECONDS: Final = 120.0
 #: So many ranks whose transport over a port broke for good: the job has lost it, whether it comes
 #: back or not.
 REPORTERS_MIN: Final = 2
-#: Links come up within this after a boot: what the kernel prints of a port before says nothing.
+#: Links come up within this after a boot: what the kernel prints of a port before is not evidence.
 BOOT_SECONDS: Final = 300.0
 #: Sources that read the kernel's messages; others report how a port is, not what happened to it.
 _KERNEL: Final = frozenset({"kernel_log", "kmsg"})
@@ -144,7 +144,7 @@ class PortLinkRule(Rule):
         if port is None:
             return
         if state == "down":
-            if self._comes_up(port, signal, now):
+            if self._is_first_link_up(port, signal, now):
                 return
             if port.down_since is None:
                 port.down_since = now
@@ -166,7 +166,7 @@ class PortLinkRule(Rule):
         elif rate is not None:
             self.table.restore(port, now, "full speed again", "slow")
 
-    def _comes_up(self, port: Port, signal: Signal, now: float) -> bool:
+    def _is_first_link_up(self, port: Port, signal: Signal, now: float) -> bool:
         """Whether the kernel reports a port that was not up yet since its boot."""
         booted = self._booted.get(port.node, float("-inf"))
         return signal.source in _KERNEL and now - booted <= BOOT_SECONDS and port.up_t < booted
@@ -274,7 +274,7 @@ class PortLinkRule(Rule):
 
         Until it has been down for long enough to show a common cause, it may only flap.
         """
-        times = [since for _, since in self._dark(state, state.slots[rank][0], now)]
+        times = [since for _, since in self._recently_down(state, state.slots[rank][0], now)]
         if not times:
             return None
         settled = max(times) + SETTLE_SECONDS
@@ -290,7 +290,9 @@ class PortLinkRule(Rule):
         """
         node = state.slots[rank][0]
         ports = [
-            port for port, _ in self._dark(state, node, now) if port.suspected not in OF_SHARED
+            port
+            for port, _ in self._recently_down(state, node, now)
+            if port.suspected not in OF_SHARED
         ]
         piece = confirmation(now, "process_exit", Subject(job=state.name, rank=rank), text)
         for port in ports:
@@ -303,7 +305,7 @@ class PortLinkRule(Rule):
             self._check_at(now)
         return bool(ports)
 
-    def _dark(self, state: JobState, node: str, now: float) -> list[tuple[Port, float]]:
+    def _recently_down(self, state: JobState, node: str, now: float) -> list[tuple[Port, float]]:
         """Return ports that went down lately, and since when, if the job finished no step since."""
         life = state.life_of(node)
         return [
@@ -340,7 +342,7 @@ class PortLinkRule(Rule):
                 self._together(node, ports, now)
             else:
                 for port in ports:
-                    self._alone(port, now)
+                    self._suspect_single_port(port, now)
         for node, text in cut_off:
             self.rules.node_failed(node, text, now)
 
@@ -361,7 +363,7 @@ class PortLinkRule(Rule):
         first = min(ports, key=lambda port: port.down_since or now)
         assert first.down_since is not None
         down_seconds = now - first.down_since
-        if now < (judged := first.down_since + self._patience(ports)):
+        if now < (judged := first.down_since + self._flap_grace_seconds(ports)):
             self._check_at(judged)
             return
         pieces = [piece for port in ports for piece in port.evidence[:2]]
@@ -383,11 +385,11 @@ class PortLinkRule(Rule):
             culprit="node",
         )
 
-    def _alone(self, port: Port, now: float) -> None:
+    def _suspect_single_port(self, port: Port, now: float) -> None:
         """Suspect one port that is down; it moves its job only with a second layer of evidence."""
         assert port.down_since is not None
         down_seconds = now - port.down_since
-        if now < (judged := port.down_since + self._patience([port])):
+        if now < (judged := port.down_since + self._flap_grace_seconds([port])):
             self._check_at(judged)
             return
         if port.suspected == "node":
@@ -417,7 +419,7 @@ class PortLinkRule(Rule):
             self._check_at(page_at)
 
     @staticmethod
-    def _patience(ports: list[Port]) -> float:
+    def _flap_grace_seconds(ports: list[Port]) -> float:
         """Return how long ports that are down may still turn out to flap only.
 
         A job that has felt it already is not made to wait for that.

@@ -98,7 +98,7 @@ class PortTable:
     """All ports of one witness's signals, each under one name.
 
     A network interface, an RDMA device and a PCI address may mean the same port: collectors that
-    know two of its names show which.
+    report two of its names show which.
 
     Args:
         cluster, suspicions: state of the cluster, and the suspicions of the witness.
@@ -109,7 +109,7 @@ class PortTable:
         self.suspicions = suspicions
         #: (node, device, port number) -> what is known of the port.
         self.ports: dict[tuple[str, str, str], Port] = {}
-        self._of_node: dict[str | None, list[Port]] = {}
+        self._by_node: dict[str | None, list[Port]] = {}
         self._reserve = TableReserve(PORTS_MAX)
         #: node -> PCI addresses of its devices.
         self._addresses: dict[str, set[str]] = {}
@@ -138,7 +138,7 @@ class PortTable:
         port = self.ports.get(key)
         if port is None and self._reserve.admits(node, key, len(self.ports)):
             port = self.ports[key] = Port(*key)
-            self._of_node.setdefault(node, []).append(port)
+            self._by_node.setdefault(node, []).append(port)
         if port is not None and pci is not None:
             port.pci = pci
             self._addresses.setdefault(node, set()).add(pci)
@@ -146,7 +146,7 @@ class PortTable:
 
     def of_node(self, node: str | None) -> Sequence[Port]:
         """Return the known ports of a node."""
-        return self._of_node.get(node, ())
+        return self._by_node.get(node, ())
 
     def addresses(self, node: str) -> list[str]:
         """Return the PCI addresses of a node's network devices that are known."""
@@ -174,7 +174,7 @@ class PortTable:
             if is_new:
                 self.ports[port.key] = port
             else:
-                self._of_node[node].remove(port)
+                self._by_node[node].remove(port)
             for fault in PORT_FAULTS:
                 self._rename(fault, old, port, now, move=is_new)
         return names

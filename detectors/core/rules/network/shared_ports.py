@@ -68,7 +68,7 @@ class SharedPorts:
     def _only_leaf(self, down_ports: list[Port]) -> list[tuple[str, list[Port]]]:
         """Return the leaf at which all ports end that went down together, in one machine's record.
 
-        Live, the ports of the other machines on that leaf say whether it is the leaf or the
+        Live, the ports of the other machines on that leaf show whether it is the leaf or the
         machine.
         """
         thresholds = self.suspicions.thresholds
