@@ -77,7 +77,7 @@ _NO_JOBS: Final = 2**62
 PARALLEL: Final = 64
 #: Deliveries in flight to one target, so that a hanging receiver does not block the others.
 PARALLEL_TARGET: Final = 16
-#: Rows read in one turn. The page grows to the maximum only while all of its rows belong to
+#: Rows read in one turn. The batch grows to the maximum only while all of its rows belong to
 #: targets that accept nothing now.
 PAGE: Final = 96
 PAGE_MAX: Final = 16384
@@ -262,7 +262,7 @@ class Deliverer:
         self._recent: dict[str, tuple[int, float]] = {}
         self._tasks: set[asyncio.Task[None]] = set()
         self._task_ended = asyncio.Event()
-        self._page = PAGE
+        self._batch_limit = PAGE
         self._started_t = 0.0
         #: Monotonic time until which deliveries may start; 0 without the lease.
         self._send_until = 0.0
@@ -355,7 +355,7 @@ class Deliverer:
             return
         now = time.monotonic()
         await self.disabled_targets.refresh(now)
-        rows = await self.ledger.due(now, limit=self._page)
+        rows = await self.ledger.due(now, limit=self._batch_limit)
         if rows:
             await self.pause.refresh()
         started = 0
@@ -374,10 +374,10 @@ class Deliverer:
         if started:
             self._started_t = now
         is_blocked = now - self._started_t >= BLOCKED_SECONDS and len(self._tasks) < PARALLEL
-        if len(rows) == self._page and is_blocked:
-            self._page = min(self._page * 4, PAGE_MAX)
+        if len(rows) == self._batch_limit and is_blocked:
+            self._batch_limit = min(self._batch_limit * 4, PAGE_MAX)
         elif started or len(rows) < PAGE:
-            self._page = PAGE
+            self._batch_limit = PAGE
 
     def _is_stale(self, row: OutboxRow, now: float) -> bool:
         """Return whether the row was read from a replica that lacks our own last attempt."""
@@ -421,7 +421,7 @@ class Deliverer:
 
     async def _deliver(self, row: OutboxRow, route: Route | None) -> None:
         if self.node_checks is not None and row.type == RESTART and not row.dry_run:
-            with contextlib.suppress(*UNREADABLE):  # the sender says what is wrong
+            with contextlib.suppress(*UNREADABLE):  # the sender reports what is wrong
                 order = read_message(row.body).data
                 await self.node_checks.stop([*order.slots, *(move.to for move in order.replace)])
         try:
@@ -626,7 +626,7 @@ async def follow_switches(config: Config, switches: dict[str, str]) -> None:
 
 @contextlib.asynccontextmanager
 async def scheduler_reports(config: Config, ledger: Ledger) -> AsyncIterator[None]:
-    """Pass on to the witnesses what schedulers know: reports of nodes, and stops of jobs.
+    """Pass on to the witnesses the schedulers' data: reports of nodes, and stops of jobs.
 
     Needs witnesses in the configuration, and a key or a token of the agents.
     """

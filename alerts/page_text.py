@@ -173,13 +173,13 @@ def alert_labels(incident: IncidentView, site: str, settings: AlertsConfig) -> d
 
 
 def _severity(incident: IncidentView) -> str:
-    """Return the severity of the fault; that of a job that stands is critical."""
+    """Return the severity of the fault; that of a job that is down is critical."""
     entry = FAULTS.get(incident.fault)
     return "critical" if incident.stood else entry.severity if entry else "warning"
 
 
 def _refused_restarts(incident: IncidentView) -> list[str]:
-    """Return a line for each job that is not restarted, before its steps show that it stands."""
+    """Return a line for each job that is not restarted, before its steps show that it is down."""
     if incident.state in ENDED:
         return []
     newest = {line.target.job: line for line in incident.history if line.action == "restart"}
@@ -201,7 +201,7 @@ def alert_name(fault: str) -> str:
 def alert_level(fault: str) -> str:
     """Return what an alert covers: `switch` > `node` > `gpu` > `job`.
 
-    An alert inhibits the alerts of lower levels about the same place.
+    An alert inhibits the alerts of lower levels about the same subject.
     """
     if fault in ("switch.down", "domain.lost", "monitor.blind"):
         return "switch"

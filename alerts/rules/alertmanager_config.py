@@ -187,7 +187,7 @@ def _causes() -> list[JsonObject]:
     that is compared.
     """
     lower_levels = 'level=~"node|gpu|job"'
-    # The cause does not say that a job stands.
+    # The cause does not show that a job is down.
     not_outage = ['standing=""', 'fault!="job.standing"']
     return [
         # An alert that Outrider posted inhibits the rule's alert about the same incident. Without

@@ -114,7 +114,7 @@ class Scheduler(Protocol):
         ...
 
     async def release(self, order: Data) -> Done:
-        """Put the node back into service, if Outrider took it out."""
+        """Put the node back into service, if Outrider drained it."""
         ...
 
     async def restart(self, order: Data) -> Done:
@@ -136,7 +136,7 @@ class Scheduler(Protocol):
 
 @runtime_checkable
 class JobReader(Protocol):
-    """A scheduler that can also say what has become of a job. This is optional."""
+    """A scheduler that can also report what has become of a job. This is optional."""
 
     async def job(self, name: str, launch: str) -> ScheduledJob | None:
         """Return the state of a submission; None: the job is not one of this scheduler's."""
@@ -247,7 +247,7 @@ def still_needed(order: Data, nodes: Iterable[str], *, exact: bool) -> bool:
 
     Args:
         nodes: of the running attempt.
-        exact: the scheduler places slots where the order says, so nodes that are missing count
+        exact: the scheduler places slots where the order specifies, so nodes that are missing count
             as well.
     """
     used = set(nodes)

@@ -79,11 +79,11 @@ class KubeApi:
         return await self._request("GET", path)
 
     async def pages(self, path: str, **query: str) -> AsyncIterator[tuple[list[JsonObject], str]]:
-        """Yield the objects of each page of a list, with its resource version."""
+        """Yield the objects of each chunk of a list, with its resource version."""
         listing = Listing(query)
         while listing.query is not None:
             chunk = await self._request("GET", path, query=listing.query)
-            with _strange_answers(path):
+            with _malformed_responses(path):
                 items = listing.read(chunk)
             yield items, listing.version
 
@@ -247,12 +247,12 @@ class KubeApi:
             raise Conflict(path)
         if not 200 <= status < 300:
             raise _error(status, text, path, retry_after)
-        with _strange_answers(path):
+        with _malformed_responses(path):
             return decode_object(text)
 
 
 @contextlib.contextmanager
-def _strange_answers(path: str) -> Iterator[None]:
+def _malformed_responses(path: str) -> Iterator[None]:
     try:
         yield
     except StrangeAnswerError as error:

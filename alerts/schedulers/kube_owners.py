@@ -88,10 +88,10 @@ def why_ended(body: JsonObject) -> tuple[bool, str] | None:
         kind = condition.get("type")
         ended = ("Failed", "FailureTarget", "Complete", "Completed", "Succeeded")
         if kind in ended and condition.get("status") == "True":
-            return kind.startswith("Fail"), _words(condition) or kind
+            return kind.startswith("Fail"), _condition_text(condition) or kind
     state = status.get("state") or {}  # Volcano's
     if state.get("phase") in ("Failed", "Aborted", "Terminated", "Completed"):
-        return state["phase"] != "Completed", _words(state) or state["phase"]
+        return state["phase"] != "Completed", _condition_text(state) or state["phase"]
     return None
 
 
@@ -103,26 +103,33 @@ def why_waiting(pod: JsonObject) -> str:
     if not pod["spec"].get("nodeName"):
         conditions = status.get("conditions") or ()
         scheduled = (
-            _words(condition) for condition in conditions if condition.get("type") == "PodScheduled"
+            _condition_text(condition)
+            for condition in conditions
+            if condition.get("type") == "PodScheduled"
         )
         return next(scheduled, "") or "it has no node"
     for kind in ("initContainerStatuses", "containerStatuses"):
         for container in status.get(kind) or ():
             waiting = (container.get("state") or {}).get("waiting")
             if waiting and waiting.get("reason") not in _STARTING:
-                return _words(waiting)
+                return _condition_text(waiting)
     return ""
 
 
 def why_not_admitted(workload: JsonObject) -> str:
-    """Return why Kueue keeps a job in its queue; empty: it does not say."""
+    """Return why Kueue keeps a job in its queue; empty: it gives no reason."""
     conditions = (workload.get("status") or {}).get("conditions") or ()
     waiting = (condition for condition in conditions if condition.get("status") == "False")
     return next(
-        (_words(condition) for condition in waiting if condition.get("type") == "QuotaReserved"), ""
+        (
+            _condition_text(condition)
+            for condition in waiting
+            if condition.get("type") == "QuotaReserved"
+        ),
+        "",
     )
 
 
-def _words(condition: JsonObject) -> str:
+def _condition_text(condition: JsonObject) -> str:
     parts = filter(None, (condition.get("reason"), condition.get("message")))
     return " ".join(": ".join(map(str, parts)).split())[:300]

@@ -107,7 +107,7 @@ class JobPods:
                 raise SchedulerError(reason, "busy", again=True)
 
     async def suspend(self, owner: Owner, job: str) -> bool:
-        """Suspend a job; return False if another has, who then decides when it goes on."""
+        """Suspend a job; return False if another has, who then decides when it resumes."""
 
         def make_patch(current: JsonObject) -> JsonObject | None:
             if is_suspended(current):
@@ -191,7 +191,7 @@ class JobPods:
     async def _end(self, pod: JsonObject, lost: bool) -> None:
         """Evict a pod; on a lost node, do what its kubelet would have done, and delete it.
 
-        A Job keeps a pod, and makes no other, until its phase says that it has ended.
+        A Job keeps a pod, and makes no other, until its phase shows that it has ended.
         """
         meta = pod["metadata"]
         path = f"/api/v1/namespaces/{meta['namespace']}/pods/{meta['name']}"

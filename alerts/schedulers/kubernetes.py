@@ -128,10 +128,10 @@ class KubernetesScheduler:
 
     async def quarantine(self, order: Data) -> Done:
         effect = "NoExecute" if self._target.no_execute else "NoSchedule"
-        return await self._take_out(order, effect)
+        return await self._cordon_and_taint(order, effect)
 
     async def drain(self, order: Data) -> Done:
-        return await self._take_out(order, "NoSchedule")
+        return await self._cordon_and_taint(order, "NoSchedule")
 
     async def release(self, order: Data) -> Done:
         name = order_node(order)
@@ -197,7 +197,7 @@ class KubernetesScheduler:
         if (ended := why_ended(owner.body)) is not None:
             return _ended(owner, *ended)
         is_begun = read_number(owner.annotations, FENCE, -1) >= order.fence
-        way = self._way(chain, workload, is_begun=is_begun)
+        way = self._restart_method(chain, workload, is_begun=is_begun)
         ending = await self._mark_ending(owner, order, pods)
         if isinstance(ending, Done):
             if ending.status == "already":  # the deliverer may have ended while it watched
@@ -259,7 +259,7 @@ class KubernetesScheduler:
 
     # Nodes
 
-    async def _take_out(self, order: Data, effect: str) -> Done:
+    async def _cordon_and_taint(self, order: Data, effect: str) -> Done:
         name = order_node(order)
         unchanged: list[Done] = []
 
@@ -312,7 +312,7 @@ class KubernetesScheduler:
         await self._api.patch_status(f"/api/v1/nodes/{node}", patch)
 
     async def _cordon(self, order: Data, names: set[str]) -> set[str]:
-        """Take out those nodes that the job leaves which are still in service, and return them."""
+        """Cordon those nodes that the job leaves which are still in service, and return them."""
         cordoned = set()
         for name in sorted(names):
             try:
@@ -320,7 +320,9 @@ class KubernetesScheduler:
             except Missing:
                 continue
             if _node_state(node).in_service:
-                await self._take_out(msgspec.structs.replace(order, node=name), "NoSchedule")
+                await self._cordon_and_taint(
+                    msgspec.structs.replace(order, node=name), "NoSchedule"
+                )
                 cordoned.add(name)
         return cordoned
 
@@ -373,7 +375,7 @@ class KubernetesScheduler:
         )
 
     async def _was_ended(self, pod: JsonObject, order: Data) -> bool:
-        """Return whether a pod's owner says that the order's attempt was ended: it has moved."""
+        """Return whether a pod's owner shows that the order's attempt was ended: it has moved."""
         try:
             chain = await self._owners.chain(pod)
             ended = read_number(chain[-1].annotations, ATTEMPT, 0) if chain else 0
@@ -441,7 +443,7 @@ class KubernetesScheduler:
         reason = f"no pod has the label {self._target.job_label}={job} where the job ran"
         raise SchedulerError(reason, "no_such_job", again=True)
 
-    def _way(self, chain: list[Owner], workload: Owner | None, *, is_begun: bool) -> str:
+    def _restart_method(self, chain: list[Owner], workload: Owner | None, *, is_begun: bool) -> str:
         """Return how the job's pods are ended: `requeue`, or as `way_to_restart` does."""
         if workload is not None and self._target.kueue == "requeue":
             return "requeue"

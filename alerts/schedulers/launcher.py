@@ -37,7 +37,7 @@ class LauncherRestarts:
     """Sends restart orders to a job's launchers.
 
     Args:
-        ledger: knows the jobs, and takes orders for agents.
+        ledger: has the jobs, and takes orders for agents.
         start_seconds: how long the next attempt is waited for.
         check: the site's check of spares.
     """
@@ -54,7 +54,7 @@ class LauncherRestarts:
         try:
             message = read_message(row.body)
         except UNREADABLE:
-            return row  # the sender says what is wrong
+            return row  # the sender reports what is wrong
         order = message.data
         known = await self._next_attempt(order, None)
         if known is None or order.attempt is None or not known.launcher:
@@ -96,7 +96,7 @@ class LauncherRestarts:
             await self._ledger.put_orders(_orders(row, order, known))
 
     async def _next_attempt(self, order: Data, known: "KnownJob | None") -> "KnownJob | None":
-        """Return what the ledger says of the order's job since `known`."""
+        """Return what the ledger has on the order's job since `known`."""
         for control in await self._ledger.controls(known.number if known else 0):
             if control.kind != "job" or control.key != order.job:
                 continue

@@ -53,7 +53,7 @@ class NodeReport:
 
 
 def of_conditions(node: JsonObject, patterns: Iterable[str]) -> Iterator[NodeReport]:
-    """Yield the conditions of a Kubernetes node that say that something has failed."""
+    """Yield the conditions of a Kubernetes node that report that something has failed."""
     for condition in (node.get("status") or {}).get("conditions") or ():
         name = str(condition.get("type"))
         if condition.get("status") == "True" and _is_problem(name, condition, patterns):
@@ -81,7 +81,7 @@ def _matches(text: str, patterns: Iterable[str]) -> bool:
 
 
 async def read_kubernetes(target: KubernetesTarget) -> AsyncIterator[NodeReport]:
-    """Yield the reports of a cluster. One page is in memory at a time: nodes are large."""
+    """Yield the reports of a cluster. One chunk is in memory at a time: nodes are large."""
     api = KubeApi(target)
     await api.open()
     try:
@@ -112,7 +112,7 @@ async def read_slurm(target: SlurmTarget) -> AsyncIterator[NodeReport]:
 
 
 class ReportReader:
-    """Sends the reports of one scheduler again and again, and says when they have ended."""
+    """Sends the reports of one scheduler again and again, and reports when they have ended."""
 
     def __init__(
         self, name: str, read: Callable[[], AsyncIterator[NodeReport]], send: Report

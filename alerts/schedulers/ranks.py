@@ -103,7 +103,7 @@ def make_map(job: str, attempt: int, fence: int, nodes: Sequence[str], launch: s
 
 
 def nodes_before(order: Data) -> list[str]:
-    """Return the node of each slot before the restart; empty if the order does not say."""
+    """Return the node of each slot before the restart; empty if the order lacks it."""
     nodes = [node or "" for node in order.slots]
     for item in order.replace:
         if item.slot < len(nodes):

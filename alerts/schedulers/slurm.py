@@ -71,7 +71,9 @@ CREDENTIAL_SECONDS: Final = 1.1
 _OUT: Final = frozenset(
     {"DRAIN", "DOWN", "FAIL", "MAINT", "MAINTENANCE", "POWERED_DOWN", "NOT_RESPONDING", "FUTURE"}
 )
-_TAKEN: Final = frozenset({"RESERVED", "PLANNED", "BLOCKED", "INVALID_REG", "REBOOT_REQUESTED"})
+_UNAVAILABLE_STATES: Final = frozenset(
+    {"RESERVED", "PLANNED", "BLOCKED", "INVALID_REG", "REBOOT_REQUESTED"}
+)
 
 
 class SlurmScheduler:
@@ -338,7 +340,9 @@ class SlurmScheduler:
             reason = f"no node is called {', '.join(sorted(unknown))}"
             raise SchedulerError(reason, "no_such_node", again=False)
         states = [_node_state(node) for node in nodes if job.partition in node.partitions]
-        taken = {node.name for node in nodes if node.states & _TAKEN} | _excluded_by_user(job)
+        taken = {
+            node.name for node in nodes if node.states & _UNAVAILABLE_STATES
+        } | _excluded_by_user(job)
         free = sorted(
             {state.node for state in states if state.in_service and not state.busy} - taken
         )
@@ -359,7 +363,7 @@ class SlurmScheduler:
         if placed and is_current and set(job.nodes) - set(placed):
             return placed  # the other nodes of the allocation are spares of `outrider run`
         if placed and order.placement is not None and (is_current or not allocation):
-            return placed  # launchers choose the slots themselves, whatever a saved map says
+            return placed  # launchers choose the slots themselves, whatever a saved map contains
         if saved is not None:
             known = set(saved.nodes)
             if known == set(allocation) or (not allocation and known >= set(job.nodes)):
@@ -470,7 +474,7 @@ class SlurmScheduler:
     async def _watch_start(self, job: SlurmJob, order: Data, nodes: list[str]) -> tuple[str, ...]:
         """Watch the job until it runs; return its nodes if Slurm has chosen some of them.
 
-        Only Slurm knows all that a node must fulfil: reservations, features, the topology. So a job
+        Only Slurm has all constraints on a node: reservations, features, the topology. So a job
         that waits is first freed of its replacements, and then of all nodes.
 
         Raises:

@@ -100,7 +100,7 @@ class SlurmJob:
         restarts: how often it was requeued.
         requeue: False if it was submitted with `--no-requeue`.
         array_task: `ARRAY_INDEX` of a task of a job array; empty for other jobs.
-        user: number of the user who submitted it; None: Slurm does not say.
+        user: number of the user who submitted it; None: Slurm does not report it.
         excluded: nodes on which it must not run; `required`: those that it must get.
         reason: why it waits in the queue.
         suspend_wall: when it was last suspended or resumed, seconds since 1970; 0: never.
@@ -364,7 +364,7 @@ def parse_node(record: JsonObject) -> SlurmNode:
     """
     partitions = record.get("partitions") or ()
     states = _states(record.get("state")) | _states(record.get("state_flags"))
-    # Slurm 24.11 goes on showing the reason of a node that was resumed.
+    # Slurm 24.11 keeps showing the reason of a node that was resumed.
     has_reason = any(state.startswith(("DRAIN", "DOWN", "FAIL")) for state in states)
     return SlurmNode(
         name=str(record.get("name")),

@@ -82,11 +82,11 @@ class SuspensionReporter:
 def suspension_signal(
     question: Order, job: SlurmJob, source: str, now: float, wall: float
 ) -> Signal | None:
-    """Return what the witnesses must know of a job; None: it was never suspended."""
+    """Return what the witnesses need about a job; None: it was never suspended."""
     data: SignalData = {"launch": question.launch} if question.launch else {}
     if job.states & {*SUSPENDED, "COMPLETING"}:  # ranks that save after SIGTERM do not hang
         value = "suspended"
-        if "SUSPENDED" in job.states:  # Slurm's clock of the job goes on after a signal
+        if "SUSPENDED" in job.states:  # Slurm's clock of the job keeps running after a signal
             data["ran_s"] = job.seconds_before_suspend
     elif job.suspend_wall:
         value = "resumed"

@@ -92,7 +92,7 @@ class SchedulerWatch:
             self._written = (view, now)
 
     async def _read_nodes(self, now: float) -> None:
-        """Read all nodes; if the scheduler does not answer, what it said last still holds."""
+        """Read all nodes; if the scheduler does not answer, its last report still holds."""
         try:
             self._nodes = await self._scheduler.nodes()
             self._nodes_t = now
@@ -103,7 +103,9 @@ class SchedulerWatch:
         scheduler = self._scheduler
         if not isinstance(scheduler, JobReader):
             return {}
-        asked = [item for item in council.conditions.items() if _is_in_doubt(item[1], now)]
+        asked = [
+            item for item in council.conditions.items() if _needs_scheduler_state(item[1], now)
+        ]
         found = {}
         for name, condition in sorted(asked, key=lambda item: -item[1].since)[:JOBS_MAX]:
             try:
@@ -120,7 +122,7 @@ class SchedulerWatch:
         return found
 
 
-def _is_in_doubt(condition: JobCondition, now: float) -> bool:
+def _needs_scheduler_state(condition: JobCondition, now: float) -> bool:
     """Return whether the scheduler's answer could change the state of a job."""
     if condition.state is Lifecycle.FINISHED:
         return condition.reason_code == "stopped" and now < condition.since + STOPPED_SECONDS

@@ -26,7 +26,8 @@ from outrider.config.targets import NodeRepairTarget
 from outrider.shell_commands import outrider_command
 from outrider.system.site_commands import fill, run_command, unsafe_value
 
-#: Kind of the ledger's entry that says that a repair has begun, and how long it is kept, seconds.
+#: Kind of the ledger's entry that records that a repair has begun, and how long it is kept,
+#: seconds.
 BEGUN: Final = "repair_begun"
 BEGUN_SECONDS: Final = 7 * 86_400.0
 #: Exit status of a check that could not run yet: EX_TEMPFAIL, and ssh without a connection.
@@ -94,12 +95,12 @@ class RepairSender:
         if not command:
             await self._hand_over(row, order)
         elif (BEGUN, row.id) not in await self._controls():
-            words = _words(command, order)
+            words = _command_argv(command, order)
             await self._mark(row, BEGUN_SECONDS)
             result = await run_command(words, self._target.timeout_seconds, row.body)
             if result.failure:
                 raise _failed(f"{order.repair} of {node}: {result.failure}")
-        checks = [_words(self._target.check, order)] if self._target.check else []
+        checks = [_command_argv(self._target.check, order)] if self._target.check else []
         if order.needs_check and self._spare_check.command:
             checks.append(check_command(self._spare_check, node))
         if not checks:
@@ -184,7 +185,7 @@ class RepairSender:
         )
 
 
-def _words(command: Sequence[str], order: Data) -> list[str]:
+def _command_argv(command: Sequence[str], order: Data) -> list[str]:
     """Return a command with the order's values; `{gpu}` is a name that nvidia-smi accepts."""
     subject = order.subject
     gpu = subject.uuid or (f"{subject.pci.removesuffix('.0')}.0" if subject.pci else subject.gpu)
