@@ -29,7 +29,7 @@ from outrider.signals import Signal, SignalData
 
 #: The exporter refreshes its values every 30 s by default, and answers within about 10 ms.
 FETCH_SECONDS = 5.0
-#: Share of invalid lines above which the whole page is rejected.
+#: Share of invalid lines above which the whole scrape is rejected.
 BAD_SHARE_MAX = 0.5
 #: Measures in the data of a `gpu_state` signal.
 _STATE = ("temp_c", "memory_temp_c", "power_w", "power_limit_w", "util", "sm_mhz", "sm_mhz_max")
@@ -53,20 +53,20 @@ _KINDS: dict[str, tuple[str, str]] = {
 
 
 class GpuPage:
-    """The values of one GPU on a page: measure -> part -> value."""
+    """The values of one GPU in a scrape: measure -> part -> value."""
 
     def __init__(self, labels: GpuLabels) -> None:
         self.labels = labels
         self.values: dict[str, dict[str, float]] = {}
 
     def total(self, measure: str) -> float | None:
-        """Return the sum over the measure's parts; None if the page lacks it."""
+        """Return the sum over the measure's parts; None if the scrape lacks it."""
         parts = self.values.get(measure)
         return sum(parts.values()) if parts else None
 
 
 def parse_page(text: str, reader: ExpositionReader) -> tuple[dict[str, GpuPage], int, int]:
-    """Parse a page: GPUs by UUID or index, number of series, number of invalid lines.
+    """Parse a scrape: GPUs by UUID or index, number of series, number of invalid lines.
 
     A last line without a newline is ignored, because it may be cut off.
     """
@@ -107,7 +107,7 @@ class Dcgm(Collector):
         self._reader = ExpositionReader()
         self._inventory = GpuInventory(context.state_dir)
         self._changes = ChangeFilter()
-        #: Last XID code and counts of each GPU; None before the first page, whose XIDs are old.
+        #: Last XID code and counts of each GPU; None before the first scrape, whose XIDs are old.
         self._xids: dict[str, tuple[float, dict[str, float]]] | None = None
 
     @classmethod

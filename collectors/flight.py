@@ -55,7 +55,7 @@ _RANK = re.compile(r"(\d{1,9})(?:\.json|\.pickle|\.pkl)?$")
 
 @dataclass(slots=True)
 class _DumpFile:
-    """A place where a dump may appear.
+    """A path where a dump may appear.
 
     Attributes:
         owner: the rank whose environment names it; None: it is in `flight_dir`.
@@ -122,7 +122,7 @@ class Flight(Collector):
         return Readings(signals=signals)
 
     def _find_files(self, now: float) -> None:
-        """Update the places of dumps. What is there when a rank appears is of an earlier run."""
+        """Update the paths of dumps. What is there when a rank appears is of an earlier run."""
         section = self.context.section
         known = self._variables
         self._variables = {

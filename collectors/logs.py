@@ -57,7 +57,7 @@ BLOCK_BYTES = 256 << 10
 HEAD_BYTES = 4096
 #: Keys of trainers in JSON lines, the most common first.
 _STEP_KEYS = ("step", "global_step", "iteration", "iter", "update", "train/step", "_step")
-_FIGURES = {
+_METRIC_KEYS = {
     "loss": ("loss", "train_loss", "train/loss", "lm_loss", "lm loss"),
     "grad_norm": ("grad_norm", "gnorm", "train/grad_norm", "grad norm"),
     "lr": ("lr", "learning_rate", "train/learning_rate"),
@@ -244,7 +244,7 @@ class OwnLogFiles:
 
 
 def parse_json_step(line: str) -> tuple[int, dict[str, float]] | None:
-    """Return (step, figures) of a trainer's JSON line; None if it has none."""
+    """Return (step, metrics) of a trainer's JSON line; None if it has none."""
     if not line.startswith("{") or len(line) > 65536:
         return None
     try:
@@ -255,12 +255,12 @@ def parse_json_step(line: str) -> tuple[int, dict[str, float]] | None:
         return None
     step = next((value for key in _STEP_KEYS if _is_number(value := record.get(key))), None)
     metrics = {}
-    for name, keys in _FIGURES.items():
+    for name, keys in _METRIC_KEYS.items():
         values = (as_figure(record.get(key)) for key in keys)
         value = next((value for value in values if value is not None), None)
         if value is not None:
             metrics[name] = value
-    loss = next((key for key in _FIGURES["loss"] if key in record), "")
+    loss = next((key for key in _METRIC_KEYS["loss"] if key in record), "")
     if "loss" in metrics and is_among_moving_targets(loss, record):
         metrics["moving_target"] = True
     return (int(step), metrics) if step is not None and step >= 0 and metrics else None
@@ -284,7 +284,7 @@ class Logs(Collector):
         self._messages = messages_of(context.catalogue)
         self._scanner = Scanner(book=self._messages)
         #: Path -> what follows the complaints at the end of that file.
-        self._last_words: dict[str, LastWords] = {}
+        self._trailing_errors: dict[str, LastWords] = {}
         #: Path -> what removes the text that a container runtime puts around the lines.
         self._unwrappers: dict[str, Unwrapper] = {}
         self._limiter = RateLimiter(burst=20, seconds_each=5.0)
@@ -337,12 +337,12 @@ class Logs(Collector):
             known = self._unwrappers[block.path] = Unwrapper(block.body[:HEAD_BYTES])
         return known.feed(block.body)
 
-    def _last_words_of(self, path: str) -> LastWords:
-        if path not in self._last_words:
-            if len(self._last_words) >= FILES_MAX * 2:
-                del self._last_words[next(iter(self._last_words))]
-            self._last_words[path] = LastWords(self._messages)
-        return self._last_words[path]
+    def _trailing_errors_of(self, path: str) -> LastWords:
+        if path not in self._trailing_errors:
+            if len(self._trailing_errors) >= FILES_MAX * 2:
+                del self._trailing_errors[next(iter(self._trailing_errors))]
+            self._trailing_errors[path] = LastWords(self._messages)
+        return self._trailing_errors[path]
 
     def _parse(
         self, block: LogBlock, job: str | None, rank: int | None, now: float
@@ -358,7 +358,7 @@ class Logs(Collector):
         records = self._scanner.feed(body)
         outline = self._scanner.outline()
         records = with_own_reasons(body, outline, records, YEAR_UNKNOWN, self._messages)
-        for trailing in self._last_words_of(block.path).feed(body, records, now):
+        for trailing in self._trailing_errors_of(block.path).feed(body, records, now):
             own_rank = trailing.rank if trailing.rank is not None else rank
             complaint = msgspec.structs.replace(
                 trailing, node=self.context.node, job=job, rank=own_rank, source=self.name

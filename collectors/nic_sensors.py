@@ -370,7 +370,7 @@ class Modules(Collector):
     def _alarm_signals(self, key: tuple[str, str], port: _ModulePort, now: float) -> list[Signal]:
         """Report alarms and their end.
 
-        Warnings are on the metrics page only: vendors set their limits close to normal values, and
+        Warnings are in `/metrics` only: vendors set their limits close to normal values, and
         a lane without light has a warning too.
         """
         alarms = [alarm for alarm in port.alarms if alarm.endswith("_alarm")]

@@ -49,7 +49,7 @@ _MEMORY_TEMPERATURE = 82
 #: From Blackwell on, a link has these fields in place of the counters: received packets with errors
 #: and symbol errors, recoveries after which it was declared down, and all recoveries.
 _LINK_FIELDS = {208: "crc", 221: "crc", 214: "down", 215: "recovery"}
-#: NVML's errors that say nothing against the GPU: of the call, the caller or the installation.
+#: NVML's errors that indicate no fault of the GPU: of the call, the caller or the installation.
 _HARMLESS = frozenset({2, 3, 4, 7, 13, 17, 18, 19, 20, 21, 22, 25, 26, 27})
 _ERRORS = {
     8: "insufficient_power",

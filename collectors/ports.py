@@ -44,10 +44,10 @@ from outrider.signals import Signal
 STATE_SECONDS = 2.0
 #: Time between searches for new devices. A removed one is noticed at once, by its state.
 DISCOVERY_SECONDS = 10.0
-#: Counters of one port on the metrics page.
+#: Counters of one port in `/metrics`.
 COUNTERS_MAX = 96
-#: Counters that rules use and that are sent to witnesses; others (bytes, packets) are for the
-#: metrics page only. Corrected blocks are excluded: on a fast link (PAM4) they grow all the time.
+#: Counters that rules use and that are sent to witnesses; others (bytes, packets) are for
+#: `/metrics` only. Corrected blocks are excluded: on a fast link (PAM4) they grow all the time.
 _ERROR_COUNTER = re.compile(
     r"^(?!fec_corrected).*(?:err|discard|drop|downed|recover|pause|wait|timeout|seq|symbol"
     r"|integrity|overrun|cnp|ecn|nak|crc|fec|carrier|out_of_buffer|_exceeded|_retransmits"
@@ -401,7 +401,7 @@ class Ports(Collector):
             for _ in range(64):
                 for change in parse_links(self._socket.recv(65536)):
                     if not os.path.exists(f"{self._net}/{change.name}"):
-                        continue  # it is set down before it moves; `_update_ports` says which
+                        continue  # it is set down before it moves; `_update_ports` decides which
                     for key, port in self._ports.items():
                         if port.interface == change.name and port.folder is None:
                             rate = port.state.rate_gbps if port.state and change.up else None
@@ -482,7 +482,7 @@ def sent_counters(values: dict[str, int]) -> dict[str, int]:
 
 
 def _most_useful(values: dict[str, int]) -> list[tuple[str, int]]:
-    """Return the counters for the metrics page; of too many, first those that rules use."""
+    """Return the counters for `/metrics`; of too many, first those that rules use."""
     if len(values) <= COUNTERS_MAX:
         return list(values.items())
     return sorted(values.items(), key=lambda item: _measure(item[0]) is None)[:COUNTERS_MAX]

@@ -254,10 +254,10 @@ def slurm_nodes(environment: Mapping[str, str]) -> list[tuple[str, int]]:
     return list(zip(nodes, tasks, strict=True))
 
 
-def _places(
+def _rank_placement(
     node: str, environment: Mapping[str, str], members: list[tuple[int, int]]
 ) -> dict[str, object]:
-    """Return what a node says of where a job's ranks are; empty: nothing. `members`: its own."""
+    """Return a node's report of a job's rank placement; empty: nothing. `members`: its own."""
     nodes = slurm_nodes(environment)
     ranks = [rank for rank, _ in members]
     if len(nodes) > LISTING_NODES:
@@ -556,7 +556,7 @@ class Processes(Collector):
                 data["base"] = ranks[0].base
             if ranks[0].launch:
                 data["launch"] = ranks[0].launch
-            placements = _places(self.context.node, environment, sorted(current.items()))
+            placements = _rank_placement(self.context.node, environment, sorted(current.items()))
             if placements and self._changes.is_due(job, (attempt, placements), now):
                 signals.append(self.signal(now, "job", attempt, job=job, data=data | placements))
         return signals

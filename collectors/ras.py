@@ -34,7 +34,7 @@ from outrider.signals import Signal, SignalData
 
 #: RAS gives up on silent processes after 10 s, and answers then.
 ANSWER_SECONDS = 15.0
-#: One reading waits this long for the answer; the next one goes on.
+#: One reading waits this long for the answer; the next one continues.
 READING_SECONDS = 2.0
 #: A job's local ranks share the port, and the kernel also gives connections to a stopped one. So a
 #: greeting is awaited this long, and on so many connections.

@@ -62,7 +62,7 @@ def agent_targets(
 ) -> list[dict[str, object]]:
     """Return one entry per node: its agent's address, and labels from `[fleet]`.
 
-    Empty if the agents' metrics page is switched off.
+    Empty if the agents' metrics endpoint is switched off.
     """
     from outrider.fleet import leaf_of
 

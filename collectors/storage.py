@@ -57,7 +57,7 @@ class Storage(Collector):
     """Collector `storage`."""
 
     name: ClassVar[str] = "storage"
-    kill_safe: ClassVar[bool] = False  # it cannot block, and only it knows its hung probes
+    kill_safe: ClassVar[bool] = False  # it cannot block, and only it tracks its hung probes
 
     def __init__(self, context: CollectorContext, track_call: CallTracker) -> None:
         super().__init__(context, track_call)

@@ -33,7 +33,7 @@ from outrider.system.safe_paths import open_users_file
 READ_SECONDS = 2.0
 FETCH_SECONDS = 4.0
 BLOCK_BYTES = 1 << 20
-#: Endings of metric names and tags that mean the step or a figure; the first match counts.
+#: Endings of metric names and tags that mean the step or a training metric; the first match counts.
 _NAMES = {
     "step": ("train_step", "global_step", "training_step", "iteration", "step"),
     "loss": ("train_loss", "train/loss", "training_loss", "lm loss", "loss"),
@@ -166,7 +166,7 @@ def _read_varint(body: bytes, offset: int) -> tuple[int, int]:
 
 
 def figure_of(name: str) -> str | None:
-    """Return which figure (`step`, `loss`, ..) a metric or tag is, or None."""
+    """Return which quantity (`step`, `loss`, ..) a metric or tag is, or None."""
     low = name.lower().removesuffix("_total")
     for metric, endings in _NAMES.items():
         for ending in endings:
@@ -236,7 +236,7 @@ class Trainer(Collector):
             signals += self._read_folder(self._folder, now)
         if self.context.section.train_page_url:
             self.track_call("trainer's page")
-            signals += self._read_page(now)
+            signals += self._read_scrape(now)
         return Readings(signals=signals)
 
     def _read_folder(self, folder: EventFolder, now: float) -> list[Signal]:
@@ -254,7 +254,7 @@ class Trainer(Collector):
         newest = max(steps)
         return self._step_signals(newest, steps[newest], now)
 
-    def _read_page(self, now: float) -> list[Signal]:
+    def _read_scrape(self, now: float) -> list[Signal]:
         url = self.context.section.train_page_url
         metrics: dict[str, float] = {}
         for line in (self._fetcher.get(url) or "").splitlines():

@@ -60,7 +60,7 @@ class JobOwners:
     """The owners of the jobs on this node.
 
     Args:
-        monotonic: the clock, which goes on across restarts of the agent.
+        monotonic: the clock, which keeps running across restarts of the agent.
         path: a file in memory that outlasts the agent; None: there is none.
     """
 

@@ -78,7 +78,7 @@ class LauncherKeys:
             self._keys = ()
 
     def _request(self, witness: Member) -> tuple[bytes, ...]:
-        """Return a witness's keys; none if it does not know the route."""
+        """Return a witness's keys; none if it does not have the route."""
         target = (witness.address, witness.http_port)
         trust = witness.trust(as_node=True)
         connection = (

@@ -118,7 +118,7 @@ class ExitReport(msgspec.Struct, kw_only=True):
 
 
 class JobDescription(msgspec.Struct, kw_only=True):
-    """A launcher's description of a job that starts. It says in one of three ways where ranks are.
+    """A launcher's description of a job that starts. It locates ranks in one of three ways.
 
     Attributes:
         slots: node and GPU of each rank.
@@ -570,12 +570,12 @@ class LocalSocketServer:
         return self._notify_launchers({"hold": body}, order.job)
 
     def notify_released(self) -> int:
-        """Let all launchers know that this node is in service again; return their number."""
+        """Notify all launchers that this node is in service again; return their number."""
         self.is_quarantined = False
         return self._notify_launchers({"released": True})
 
     def notify_taken_out(self) -> None:
-        """Let all launchers know that the site takes this node out of service."""
+        """Notify all launchers that the site drains this node."""
         self.is_quarantined = True
         self._notify_launchers({"taken_out": True})
 

@@ -31,7 +31,8 @@ from outrider.protocol.wire import Order
 from outrider.sdk.save.lost_rank import LostRank
 from outrider.system.linux import memory_file, pidfd_open
 
-#: A rank whose side thread has not written to its page for this long cannot write its state.
+#: A rank whose side thread has not written to its progress page for this long cannot write its
+#: state.
 SILENT_SECONDS = 1.0
 #: A rank's own node writes its copy, if the node lives. Its partner waits this long for that.
 OWN_NODE_SECONDS = 1.0
@@ -107,7 +108,11 @@ class LostRankWriter:
         tasks = []
         for rank, copy in self._partner.kept(order.job):
             same_attempt = order.attempt in (None, rank.attempt) and rank.fence <= order.fence
-            if same_attempt and rank.rank not in order.ranks and (local := _colleague(rank, slots)):
+            if (
+                same_attempt
+                and rank.rank not in order.ranks
+                and (local := _matching_local_rank(rank, slots))
+            ):
                 limited = msgspec.structs.replace(rank, shared_folders=local.shared_folders)
                 tasks.append((limited, copy, OWN_NODE_SECONDS))
         own = self._write_lost(opened)
@@ -120,7 +125,7 @@ class LostRankWriter:
         return sum(map(self._write_lost, self._open.values()))
 
     def on_snapshot(self, job: str, fence: object, state: object) -> None:
-        """Note what a rank says of a snapshot."""
+        """Note what a rank reports of a snapshot."""
         opened = self._open.get(job)
         if opened is not None and opened.order.fence == fence:
             if state == "committed":
@@ -205,7 +210,7 @@ class LostRankWriter:
             self._on_written(rank, order, msgspec.json.decode(output, type=WrittenSnapshot))
 
 
-def _colleague(rank: RankIdentity, slots: list[Slot]) -> RankIdentity | None:
+def _matching_local_rank(rank: RankIdentity, slots: list[Slot]) -> RankIdentity | None:
     """Return a rank of this node with the submission, user and folder of one on another node.
 
     They were sent by the other node, which could otherwise have any file written as any user.

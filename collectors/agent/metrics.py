@@ -33,7 +33,7 @@ def metric_family(name: str, samples: list[tuple[dict[str, str], float]]) -> Met
 
 
 class MetricsPage:
-    """The page's text. `sources` are called for families when it is rendered.
+    """The text of a scrape. `sources` are called for families when it is rendered.
 
     A source that fails is left out and counted in `failures`.
 
@@ -51,7 +51,7 @@ class MetricsPage:
         self._rendered: dict[str, tuple[MetricFamily, bytes]] = {}
 
     def render(self) -> bytes:
-        """Return the page. Families without a change are not rendered again."""
+        """Return the text of a scrape. Families without a change are not rendered again."""
         with self._lock:
             now = time.monotonic()
             if now >= self._fresh_until:
@@ -83,7 +83,7 @@ class MetricsPage:
         try:
             return _exposition(family).encode()
         except Exception:
-            self.failures += 1  # an invalid sample costs its family, not the page
+            self.failures += 1  # an invalid sample costs its family, not the scrape
             return b""
 
 

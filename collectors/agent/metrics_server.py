@@ -29,7 +29,7 @@ CONTENT_TYPE = "text/plain; version=0.0.4; charset=utf-8"
 
 
 class MetricsServer:
-    """Serves the page, each scrape in its own thread.
+    """Serves the metrics, each scrape in its own thread.
 
     Args:
         page: what to serve.

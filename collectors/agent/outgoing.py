@@ -28,7 +28,8 @@ LARGE_REFRESH_SECONDS: Final = 300.0
 TOGETHER_SECONDS: Final = 1.0
 #: After a sign of trouble all readings are sent for this long, so that its end is seen, seconds.
 AFTER_SIGN_SECONDS: Final = 60.0
-#: Readings wait for the next step for so many times the last one, and for the next read of pages.
+#: Readings wait for the next step for so many times the last one, and for the next read of the
+#: progress pages.
 STEPS_HELD: Final = 1.25
 HELD_EXTRA_SECONDS: Final = 1.0
 HELD_SECONDS_MAX: Final = 15.0
@@ -69,10 +70,10 @@ class _Readings:
 
 
 class OutgoingSignals:
-    """Stands before the spool. Signals keep their order, except for readings of GPUs and ports.
+    """Filters signals before the spool. Their order is kept, except for GPU and port readings.
 
-    Steps and phases of one turn of the loop keep it only for each rank: a page yields a step and
-    then a phase, so in their order those of a node's ranks could not be summarised.
+    Steps and phases of one turn of the loop keep it only for each rank: a progress page yields a
+    step and then a phase, so in their order those of a node's ranks could not be summarised.
 
     Args:
         send: gets each signal that is to be sent.
@@ -98,7 +99,7 @@ class OutgoingSignals:
         self._clock_share = min(1.0, slow_ratio + CLOCK_MARGIN)
         self._steps: list[Signal] = []
         self._phases: list[Signal] = []
-        self._of_restart: list[Signal] = []
+        self._restart_signals: list[Signal] = []
         #: Job, step and fence of the last snapshot that a rank has reported as committed.
         self._commit: tuple[object, ...] = ()
         self._readings: dict[str | None, _Readings] = {}
@@ -110,7 +111,7 @@ class OutgoingSignals:
     def add(self, signal: Signal) -> None:
         """Take a signal. Raises as `send` does, unless the signal is a routine one."""
         if signal.kind == "job" and signal.source == "agent":
-            self._turn_seconds = _turn_in(signal)
+            self._turn_seconds = _round_offset(signal)
         if signal.kind == "gpu_state":
             self._readings.setdefault(signal.source, _Readings()).new.append(signal)
         elif signal.kind == "port_counters" and signal.source == "ports":
@@ -129,7 +130,7 @@ class OutgoingSignals:
             if signal.kind != "snapshot" and restart_summaries.is_expected(signal):
                 self._note_progress(signal.job, signal.t, HELD_SECONDS_MAX)
             if self._may_wait(signal):
-                self._of_restart.append(signal)
+                self._restart_signals.append(signal)
             elif self.places.may_wait(signal):
                 self._send_of_restart()
                 self.places.hold(signal)
@@ -159,8 +160,8 @@ class OutgoingSignals:
     def _send_of_restart(self) -> None:
         for report in self.places.release():  # first: rules ignore the ranks of an unknown job
             self._send(report)
-        if self._of_restart:
-            held, self._of_restart = self._of_restart, []
+        if self._restart_signals:
+            held, self._restart_signals = self._restart_signals, []
             self._send_of_ranks(held)
 
     def _send_progress(self) -> None:
@@ -182,8 +183,8 @@ class OutgoingSignals:
         """Send what belongs together; call it before the agent's loop waits."""
         self._send_progress()
         due_t = self.places.due_t
-        if due_t is None and self._of_restart:
-            due_t = self._of_restart[0].t + EXPECTED_SECONDS
+        if due_t is None and self._restart_signals:
+            due_t = self._restart_signals[0].t + EXPECTED_SECONDS
         if due_t is not None and now >= due_t:
             self._send_of_restart()
         for readings in self._readings.values():
@@ -259,7 +260,7 @@ class OutgoingSignals:
             self._send(signal)
 
 
-def _turn_in(report: Signal) -> float | None:
+def _round_offset(report: Signal) -> float | None:
     """Return the node's time in its job's round of readings, seconds; None: the job is small."""
     world: int = report.data["world"]
     if world <= LARGE_JOB_RANKS:

@@ -110,7 +110,7 @@ class CopyReceiver:
         self._server.close()
 
     def stop(self) -> None:
-        """Make `run` close the port and return. Transfers that have begun go on."""
+        """Make `run` close the port and return. Transfers that have begun continue."""
         self._is_stopped = True
         with contextlib.suppress(OSError):  # `run` may have closed it already
             self._server.shutdown(socket.SHUT_RDWR)
@@ -122,7 +122,7 @@ class CopyReceiver:
             connection.sendall(nonce)
             signed = receive_header(connection)
             if (request := msgspec.json.decode(signed.body, type=FetchRequest)).fetch:
-                self._hand_out(connection, nonce, signed, request)
+                self._serve_copy(connection, nonce, signed, request)
             else:
                 connection.sendall(self._receive_copy(connection, nonce, signed))
         except (OSError, ValueError, RestoreError, *UNREADABLE):
@@ -138,7 +138,7 @@ class CopyReceiver:
         self._proven.add(connection, peer)
         connection.settimeout(TIMEOUT_SECONDS)
 
-    def _hand_out(
+    def _serve_copy(
         self, connection: socket.socket, nonce: bytes, signed: SignedHeader, request: FetchRequest
     ) -> None:
         path = self._store.path(request.fetch, request.slot)

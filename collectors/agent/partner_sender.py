@@ -56,7 +56,7 @@ RETRY_SECONDS: Final = 1.0
 #: The same while the partner's port is closed, as it is during a restart of its agent.
 CLOSED_RETRY_SECONDS: Final = 0.1
 #: Until a copy has been held, the speed of that is taken to be this. Bytes a second.
-_HOLDING_SPEED: Final = 1e9
+_ASSUMED_HOLD_BYTES_PER_SECOND: Final = 1e9
 
 
 class _Source(NamedTuple):
@@ -250,7 +250,7 @@ class CopySender:
         return found
 
     def _write_times(self, ranks: dict[RankIdentity, Path]) -> None:
-        """Let the ranks know how long a copy has to stay, and how often one can be sent."""
+        """Notify the ranks of how long a copy has to stay, and how often one can be sent."""
         seconds = sum(self._send_seconds.values())
         sending = list({route.rank for route in self._send_seconds})
         can_hold = self._store.has_room(sending)
@@ -258,7 +258,9 @@ class CopySender:
             with contextlib.suppress(OSError), _opened(ranks[rank]) as descriptor:
                 stay = seconds
                 if can_hold and area.read_send_every(descriptor) is not None:
-                    holding = self._hold_seconds.get(rank, rank.copy_bytes / _HOLDING_SPEED)
+                    holding = self._hold_seconds.get(
+                        rank, rank.copy_bytes / _ASSUMED_HOLD_BYTES_PER_SECOND
+                    )
                     stay = min(seconds, holding)
                 area.write_transfer_time(descriptor, stay, round_seconds=seconds)
 
@@ -348,7 +350,7 @@ class CopySender:
     def _transfer(
         self, endpoint: str, header: CopyHeader, key: bytes, source: _Source
     ) -> bytes | None:
-        """Return the partner's last answer; None: it does not know streamed copies."""
+        """Return the partner's last answer; None: it does not support streamed copies."""
         address, _, port = endpoint.rpartition(":")
         with socket.create_connection((address, int(port)), TIMEOUT_SECONDS) as connection:
             connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)

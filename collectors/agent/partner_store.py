@@ -28,7 +28,7 @@ KEPT_SECONDS: Final = 1800.0
 TIDY_SECONDS: Final = 1.0
 
 
-class _KeptFrom(msgspec.Struct):
+class _CopyOrigin(msgspec.Struct):
     """What the description of a kept copy has besides its `RankIdentity`."""
 
     sender: str = ""
@@ -117,7 +117,7 @@ class CopyStore:
                     about.unlink()
 
     def unmap_removed(self) -> None:
-        """Give back the memory of areas that were removed, also by the agent."""
+        """Release the memory of areas that were removed, also by the agent."""
         for path, (inode, _) in list(self._areas.items()):
             with contextlib.suppress(OSError):
                 if path.stat().st_ino == inode:
@@ -161,7 +161,9 @@ class CopyStore:
         total = 0
         for path in set(self._folder.glob("*.copy")) - {without}:
             with contextlib.suppress(OSError, *UNREADABLE):
-                about = msgspec.json.decode(path.with_suffix(".json").read_bytes(), type=_KeptFrom)
+                about = msgspec.json.decode(
+                    path.with_suffix(".json").read_bytes(), type=_CopyOrigin
+                )
                 total += path.stat().st_size if about.sender == sender else 0
         return total
 

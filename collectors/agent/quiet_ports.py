@@ -14,8 +14,8 @@ from typing import Final
 from outrider.parsers.ports import counter_measure
 from outrider.signals import Signal
 
-#: Measure -> growth a second that says nothing: no rule judges it, alone or as the median of the
-#: other ports. Of a measure that is not listed, any growth is sent.
+#: Measure -> growth a second that is insignificant: no rule judges it, alone or as the median of
+#: the other ports. Of a measure that is not listed, any growth is sent.
 USUAL_RATES: Final[dict[str | None, float]] = {
     **dict.fromkeys((None, "wait", "cnp_sent", "cnp_handled", "reordered", "raw_lane"), math.inf),
     "pause_sent": 200.0,

@@ -17,7 +17,7 @@ PAIRS: Final = {"job": "members", "rank_gpus": "uuids"}
 SMALL_JOB_RANKS: Final = 64
 #: Those of a larger one wait so long for the node's other ranks, seconds.
 ATTACH_SECONDS: Final = 1.0
-#: Witnesses are taken to know a report for this long, seconds; those of ranks repeat as often.
+#: Witnesses are assumed to keep a report for this long, seconds; those of ranks repeat as often.
 KNOWN_SECONDS: Final = 300.0
 
 
@@ -27,7 +27,7 @@ class RankPlaces:
     def __init__(self) -> None:
         #: Kind -> the report that waits.
         self._held: dict[str, Signal] = {}
-        #: Kind -> what its last report said, and when.
+        #: Kind -> the content of its last report, and its time.
         self._sent: dict[str, tuple[object, float]] = {}
 
     @staticmethod

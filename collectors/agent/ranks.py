@@ -36,15 +36,15 @@ from outrider.signals import Signal, SignalData, is_writing
 
 #: Shortest time between reports of progress within one phase; they only show that it advances.
 PROGRESS_SECONDS = 1.0
-#: Pages are read at fixed intervals. A step that is early by this share of the reporting interval
-#: is reported now and not one read later; the next one is not due earlier for it.
+#: Progress pages are read at fixed intervals. A step that is early by this share of the reporting
+#: interval is reported now and not one read later; the next one is not due earlier for it.
 EARLY_SHARE = 0.1
 #: The time from step to step is sent if step and data time together differ from it by this share.
 PACE_SHARE = 0.02
 #: While no slot comes or goes, membership is checked again at this interval, so that `ChangeFilter`
 #: can repeat it every five minutes.
 MEMBERSHIP_CHECK_SECONDS = 10.0
-#: A launcher is the parent and knows the exit code for certain; the kernel's report waits this long
+#: A launcher is the parent and has the exact exit code; the kernel's report waits this long
 #: for it.
 LAUNCHER_SECONDS = 0.3
 #: A rank that an earlier agent has left tries to connect again twice within this time.
@@ -55,7 +55,7 @@ STOPS_REMEMBERED = 64
 EXITS_REMEMBERED = 512
 #: Characters of a rank's last exception that are passed on.
 ERROR_CHARS_MAX = 300
-#: Jobs whose replay is remembered.
+#: Jobs whose rerun is remembered.
 JOBS_REMEMBERED = 256
 #: The memory of a rank that has exited is kept this long for its copy to be read; a new attempt
 #: frees it earlier.
@@ -96,7 +96,8 @@ class ProgressReporter:
         self._phase_sent_at = -math.inf
         self._phase: tuple[str, str] = ("", "")
         self._progress = -1
-        #: A report is delayed by the rate limit: call `update` again even if the page is unchanged.
+        #: A report is delayed by the rate limit: call `update` again even if the progress page is
+        #: unchanged.
         self.pending = False
 
     def update(
@@ -105,7 +106,7 @@ class ProgressReporter:
         """Return the signals for changes since the last call.
 
         Args:
-            trainer, side: the page's cells.
+            trainer, side: the progress page's cells.
             now: monotonic seconds.
         """
         if trainer is None:
@@ -113,7 +114,7 @@ class ProgressReporter:
         signals = []
         if trainer.step < self._step:
             # The process has attached again. Witnesses count a job's steps again from its phase
-            # `init`, which may have passed between two reads of the page.
+            # `init`, which may have passed between two reads of the progress page.
             self._step = -1
             self._phase = ("init", "running")
             signals.append(self._signal("phase", "init", {"progress": 0}, now))
@@ -190,8 +191,8 @@ def _phase_data(trainer: TrainerCell, side: SideCell | None, now: float) -> Sign
 class MembershipReporter:
     """Reports which ranks of which jobs run on this node; witnesses combine the nodes' reports.
 
-    Works with any launcher (torchrun, Slurm, Kubernetes, a shell). Ranks do not know whether their
-    job is synchronous; a launcher's description of the job takes precedence on the witness.
+    Works with any launcher (torchrun, Slurm, Kubernetes, a shell). Ranks cannot determine whether
+    their job is synchronous; a launcher's description of the job takes precedence on the witness.
 
     Args:
         node: this node.
@@ -215,8 +216,8 @@ class MembershipReporter:
     def report(self, now: float) -> None:
         """Emit a `job` signal for each job whose local ranks have changed.
 
-        Called at every read of the pages, so it returns early if the same slots are running.
-        `now`: monotonic seconds.
+        Called at every read of the progress pages, so it returns early if the same slots are
+        running. `now`: monotonic seconds.
         """
         running = [slot for slot in self._table if not slot.ended]
         same = len(running) == len(self._running) and all(map(is_, running, self._running))
@@ -290,7 +291,7 @@ class RankManager:
         launchers: returns how many launchers are connected.
         partner: keeps copies on a second node.
         on_change: called when a rank starts or exits.
-        replays: returns whether the site's policy allows a replay of a job.
+        replays: returns whether the site's policy allows a rerun of a job.
         owners: whose the jobs are; None: that is kept in memory only.
     """
 
@@ -317,9 +318,9 @@ class RankManager:
         self._step_seconds = step_seconds
         self._launchers = launchers
         self._on_change = on_change
-        self._replays = replays
-        #: Job -> the newest order with a replay, for the ranks of its later attempts.
-        self._replay_orders: dict[str, Order] = {}
+        self._allows_rerun = replays
+        #: Job -> the newest order with a rerun, for the ranks of its later attempts.
+        self._rerun_orders: dict[str, Order] = {}
         self._snapshot_progress = SnapshotProgress(emit)
         self._reporters: dict[int, ProgressReporter] = {}
         self._reported_exits: dict[tuple[str, int, int, int], int | None] = {}
@@ -381,7 +382,7 @@ class RankManager:
         ]
 
     def poll(self) -> None:
-        """Read the pages of running ranks that have changed, and emit their signals."""
+        """Read the changed progress pages of running ranks, and emit their signals."""
         for slot in self.table:
             reporter = self._reporters.get(id(slot))  # None: its memory is being reserved
             if reporter and not slot.ended and (slot.has_changed() or reporter.pending):
@@ -406,14 +407,14 @@ class RankManager:
         self._membership.forget()
 
     def execute(self, order: Order) -> int:
-        """Write an order to the pages of the ranks that it addresses; return their number."""
+        """Write an order to the progress pages of the ranks it addresses; return their number."""
         if order.order == "drop":
             self.end_snapshot(order.job)
         if order.order == "drop" and order.attempt is not None:
             self.table.disown(order.job, order.attempt)
             self._partner.remove(order.job, order.attempt)
             if order.replay is not None and order.job is not None:
-                _remember(self._replay_orders, order.job, order)
+                _remember(self._rerun_orders, order.job, order)
             return 0
         deadline_ns = 0
         if order.deadline_s is not None:
@@ -441,7 +442,8 @@ class RankManager:
             written = self.table.of_attempt(order.job, order.attempt, order.fence)
             self.lost_ranks_written += self._lost_ranks.write(written, order)
             if written and not any(slot.rank.copy_bytes or slot.rank.saves for slot in written):
-                # Ranks that save nothing may end before they say so, and the restart would wait.
+                # Ranks that save nothing may end before they report that, and the restart would
+                # wait.
                 data: SignalData = {"state": "skipped", "fence": order.fence}
                 self.on_rank_event(written[0].rank, RankEvent(kind="snapshot", data=data))
         return len(slots)
@@ -545,9 +547,9 @@ class RankManager:
             "partners": self._partner.partners,
             "stacks": True,
         }
-        if self._replays(slot.rank.job):
+        if self._allows_rerun(slot.rank.job):
             answer["figures"] = True
-        order = self._replay_orders.get(slot.rank.job)
+        order = self._rerun_orders.get(slot.rank.job)
         if order is not None and _follows(slot.rank, order):
             answer["replay"] = {**msgspec.to_builtins(order.replay), "fence": order.fence}
         with slot.descriptors() as descriptors:
@@ -557,7 +559,7 @@ class RankManager:
         """Forward a rank's event as a signal."""
         data = {**event.data, **_start_and_slot(rank)}
         if "user" in data:
-            data["user"] = rank.uid  # only the kernel says who it is
+            data["user"] = rank.uid  # only the kernel can identify it
         signal = Signal(
             t=self._loop.clock.monotonic(),
             kind=event.kind,
@@ -688,7 +690,7 @@ class RankManager:
     def _report_kernel_exit(
         self, rank: RankIdentity, side: SideCell | None, descriptor: int | None
     ) -> None:
-        """Report an exit with the kernel's exit code, else with the one on the rank's page."""
+        """Report an exit with the kernel's exit code, else with the one on the progress page."""
         code = None
         if descriptor is not None:
             code = read_exit_code(descriptor, rank.pid, rank.start_ticks)
@@ -757,7 +759,7 @@ def _is_stopped_by(order: Order, rank: RankIdentity) -> bool:
 
 
 def _start_and_slot(rank: RankIdentity) -> SignalData:
-    """Return the keys of a signal's data that say which start of which slot it belongs to.
+    """Return the keys of a signal's data that identify its slot and start.
 
     The attempt is left out where each node counts its own restarts: then it is not the job's.
     """

@@ -356,7 +356,7 @@ class Agent:
             self.outgoing.add(signal)
 
     def _on_rank_signal(self, signal: Signal) -> None:
-        # The spool first: it rejects values that cannot be sent, which would break the page too.
+        # The spool first: it rejects values that cannot be sent, which would break the scrape too.
         self.outgoing.add(signal)
         self.jobs.observe(signal)
 

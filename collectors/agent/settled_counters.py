@@ -13,7 +13,7 @@ from typing import Final
 from outrider.signals import Signal
 
 KINDS: Final = frozenset({"ecc", "row_remap", "pcie"})
-#: The collectors that repeat them; what the kernel's log says is an event.
+#: The collectors that repeat them; what the kernel's log reports is an event.
 SOURCES: Final = frozenset({"nvml", "dcgm"})
 #: All repetitions are sent for this long after a change, seconds: the rules count errors in
 #: windows of an hour, and their rate falls only with readings.

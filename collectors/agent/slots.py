@@ -38,7 +38,7 @@ USER_PART = 0.8
 RESERVE_NOW_BYTES = 64 << 20
 #: A file on huge pages may take this much more memory than its size.
 HUGE_PAGE_BYTES = 2 << 20
-#: Open files of a rank among which a restarted agent looks for its page.
+#: Open files of a rank among which a restarted agent looks for its progress page.
 DESCRIPTORS_MAX = 10_000
 #: The rank's cells without sequence number and beat of the side cell, which change all the time.
 _BEFORE_BEAT = slice(0, progress_page.SIDE_AT)
@@ -62,8 +62,8 @@ def _sealed_file(name: str, body: bytes | bytearray) -> int:
     return descriptor
 
 
-def _find_page(pid: int, like: int) -> int | None:
-    """Open the page that a process got from an earlier agent. `like`: a memfd of the same name.
+def _find_progress_page(pid: int, like: int) -> int | None:
+    """Open a process's progress page from an earlier agent. `like`: a memfd of the same name.
 
     The process can put any file behind its descriptors at any moment, also one that hangs.
     """
@@ -85,7 +85,7 @@ def _find_page(pid: int, like: int) -> int | None:
 
 
 def _name_and_mount(descriptor: int) -> tuple[str, list[str]]:
-    """Return what the kernel knows of an open file without asking its file system."""
+    """Return what the kernel has on an open file without asking its file system."""
     lines = Path(f"/proc/self/fdinfo/{descriptor}").read_text().splitlines()
     return os.readlink(f"/proc/self/fd/{descriptor}"), [line for line in lines if "mnt_id" in line]
 
@@ -214,11 +214,11 @@ class Slot:
     """The open files of one slot.
 
     `ended`: its process has exited; the memory stays, so that the copy can still be read.
-    `finished`: it had said farewell by then. Its user can still change the page later.
-    `has_no_room`: its memory could not be reserved, so the rank may ask again for less.
-    `is_unseen`: the rank writes to a page that this agent cannot read, until it connects again.
-    `previous`: the copy area of the attempt before, until this rank has finished a step.
-    `progress`: a link to the page, for programs of the agent's own user.
+    `finished`: it had announced its exit by then. Its user can still change the progress page
+    later. `has_no_room`: its memory could not be reserved, so the rank may ask again for less.
+    `is_unseen`: the rank writes to a progress page that this agent cannot read, until it connects
+    again. `previous`: the copy area of the attempt before, until this rank has finished a step.
+    `progress`: a link to the progress page, for programs of the agent's own user.
     """
 
     def __init__(self, folder: Path, rank: RankIdentity, removed: RemovedAreas) -> None:
@@ -236,7 +236,7 @@ class Slot:
         self.has_no_room = False
         self.is_unseen = False
         self._removed = removed
-        self._page = -1
+        self._progress_page_fd = -1
         self._memory: mmap.mmap | None = None
         self._last_read = b""
 
@@ -250,7 +250,7 @@ class Slot:
 
     @contextlib.contextmanager
     def descriptors(self) -> Iterator[list[int]]:
-        """Open what the rank gets: page, copy area, and the previous area. Raises OSError."""
+        """Open the rank's progress page, copy area and previous area. Raises OSError."""
         paths = [self.progress, self.copy, *([self.previous] if self.previous_bytes else [])]
         with contextlib.ExitStack() as opened:
             yield [opened.enter_context(io.FileIO(open_rank_file(path))).fileno() for path in paths]
@@ -329,8 +329,9 @@ class Slot:
     def open(self, *, adopted: bool = False) -> None:
         """Create the progress page, or take that of an earlier agent from the rank.
 
-        If the rank has ended, a new page shows what it wrote last. If this agent may not look into
-        the rank's process, the rank moves to the new page when it connects again.
+        If the rank has ended, a new progress page shows what it wrote last. If this agent may not
+        look into the rank's process, the rank moves to the new progress page when it connects
+        again.
 
         Raises:
             OSError: there is no copy area, or no memory.
@@ -341,20 +342,23 @@ class Slot:
             last = copy.read(area.HEAD_BYTES)[area.LAST_CELLS]
         if last.startswith(progress_page.MAGIC):
             body[: len(last)] = last
-        self._page = _sealed_file(name, body)
-        if adopted and (earlier := _find_page(self.rank.pid, self._page)) is not None:
-            os.close(self._page)
-            self._page = earlier
+        self._progress_page_fd = _sealed_file(name, body)
+        if (
+            adopted
+            and (earlier := _find_progress_page(self.rank.pid, self._progress_page_fd)) is not None
+        ):
+            os.close(self._progress_page_fd)
+            self._progress_page_fd = earlier
         else:
             self.is_unseen = adopted
-        self._memory = mmap.mmap(self._page, progress_page.PAGE_BYTES)
+        self._memory = mmap.mmap(self._progress_page_fd, progress_page.PAGE_BYTES)
         self.progress.unlink(missing_ok=True)
-        self.progress.symlink_to(f"/proc/{os.readlink('/proc/self')}/fd/{self._page}")
+        self.progress.symlink_to(f"/proc/{os.readlink('/proc/self')}/fd/{self._progress_page_fd}")
         self.reader = progress_page.Reader(self._memory)
         self.writer = progress_page.CommandWriter(self._memory)
 
     def has_changed(self) -> bool:
-        """Return whether the page shows more than a new beat since the last `read_cells`."""
+        """Return whether the progress page has more than a new beat since `read_cells`."""
         if (memory := self._memory) is None:
             return False
         last = self._last_read
@@ -384,7 +388,7 @@ class Slot:
         if self._memory is not None:
             self._memory.close()
             self._memory = None
-            os.close(self._page)
+            os.close(self._progress_page_fd)
         for path in (self.progress, self.meta):
             path.unlink(missing_ok=True)
         for path, size in self.areas():

@@ -49,11 +49,11 @@ from outrider.coverage import CollectorCondition
 from outrider.metrics import METRICS
 from outrider.signals import Signal
 
-#: Samples leave the page when they are older than this many intervals, but at least
+#: Samples leave `/metrics` when they are older than this many intervals, but at least
 #: AGE_SECONDS_MIN: a collector that reads every second may be late by more than three.
 AGE_INTERVALS = 3.0
 AGE_SECONDS_MIN = 60.0
-#: Samples of one collector on the page: 16 GPUs with 100 values each are 1,600.
+#: Samples of one collector in a scrape: 16 GPUs with 100 values each are 1,600.
 SAMPLES_MAX = 5_000
 #: Time between checks for hung calls; with a deadline of at most 9 s they are reported within 10.
 CHECK_SECONDS = 0.5

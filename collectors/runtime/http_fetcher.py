@@ -12,12 +12,12 @@ from collectors.runtime.types import CollectorError
 if TYPE_CHECKING:
     import requests
 
-#: A page of 16 GPUs with hundreds of fields is about 1 MB.
+#: A scrape of 16 GPUs with hundreds of fields is about 1 MB.
 PAGE_BYTES_MAX = 8 << 20
 
 
 class HttpFetcher:
-    """Fetches pages over one connection that stays open.
+    """Fetches text over one connection that stays open.
 
     The package `requests` is loaded at the first use, in the worker process that needs it.
 
@@ -32,7 +32,7 @@ class HttpFetcher:
     def get(
         self, url: str, headers: Mapping[str, str] | None = None, *, missing_ok: bool = False
     ) -> str | None:
-        """Return the page's text; None for a 404 if `missing_ok`. Redirects are not followed.
+        """Return the response's text; None for a 404 if `missing_ok`. Redirects are not followed.
 
         Raises:
             CollectorError: no complete answer in time, or another status than 200.
@@ -95,7 +95,7 @@ class HttpFetcher:
 def import_requests() -> "tuple[ModuleType, ModuleType]":
     """Import `requests` and `urllib3` without their optional dependencies.
 
-    Character set detection alone takes 2 MiB, and the pages are UTF-8; SOCKS is not used.
+    Character set detection alone takes 2 MiB, and the responses are UTF-8; SOCKS is not used.
     """
     modules = cast(dict[str, ModuleType | None], sys.modules)
     optional = ("chardet", "charset_normalizer", "socks")

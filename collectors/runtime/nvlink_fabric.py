@@ -20,7 +20,7 @@ _SUMMARIES = {2: "unhealthy", 3: "limited_capacity"}
 
 
 class Fabric(NamedTuple):
-    """NVML's numbers. `status`: the result of the registration. 0: the driver does not say."""
+    """NVML's numbers. `status`: the result of the registration. 0: not reported by the driver."""
 
     state: int
     status: int
@@ -29,7 +29,7 @@ class Fabric(NamedTuple):
 
 
 def read_fabric(nvml: Any, handle: Any, query: Callable[..., Any]) -> Fabric | None:
-    """Ask in the newest version that binding and driver know; None: there is no answer.
+    """Ask in the newest version that binding and driver support; None: there is no answer.
 
     Args:
         nvml: the module pynvml.

@@ -25,7 +25,7 @@ from outrider.rank_environment import (
     start_of,
 )
 
-#: Programs that only run others, and so never say which job a rank belongs to. One that is missing
+#: Programs that only run others, and so never show which job a rank belongs to. One that is missing
 #: here is taken for the rank's program, and still hides the helpers below it.
 WRAPPERS: Final = frozenset(
     {
@@ -184,7 +184,7 @@ class ProcessTree:
         for pid in programs:
             for ancestor in self._ancestors(pid):
                 self._below[ancestor.pid].add(self._named[pid].rank)
-        self.ranks = self._one_for_each_rank(self._of_main_step(self._with_wrappers(programs)))
+        self.ranks = self._one_for_each_rank(self._keep_main_step(self._with_wrappers(programs)))
 
     def is_between_programs(self, rank: RankProcess) -> bool:
         """Return whether a rank that was found before lives on in its wrapper alone."""
@@ -301,7 +301,7 @@ class ProcessTree:
         is_by_hand = child.pid in self._named and self._named[child.pid].launcher == "outrider"
         return is_by_hand and parent.group == child.group != 0
 
-    def _of_main_step(self, ranks: list[RankProcess]) -> list[RankProcess]:
+    def _keep_main_step(self, ranks: list[RankProcess]) -> list[RankProcess]:
         """Drop the tasks that run beside the training in its allocation.
 
         Where torchrun or `outrider run` starts a job's ranks, no other process is one. Of several
@@ -318,14 +318,15 @@ class ProcessTree:
             elif not self._has(rank.pid, "TORCHELASTIC_RUN_ID"):
                 self.excluded.add(rank.pid)
         main = {
-            (task.user, task.job): self._step(task) for task in sorted(tasks, key=self._standing)
+            (task.user, task.job): self._step(task)
+            for task in sorted(tasks, key=self._main_step_priority)
         }
         return workers + [task for task in tasks if self._step(task) == main[task.user, task.job]]
 
     def _step(self, rank: RankProcess) -> str | None:
         return self._processes[rank.pid].environment.get("SLURM_STEP_ID")
 
-    def _standing(self, rank: RankProcess) -> tuple[bool, int, tuple[int, int]]:
+    def _main_step_priority(self, rank: RankProcess) -> tuple[bool, int, tuple[int, int]]:
         tasks = number_of(self._processes[rank.pid].environment, "SLURM_STEP_NUM_TASKS") or 0
         return self._step(rank) is not None, tasks, self._work(rank.pid)
 

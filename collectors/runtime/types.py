@@ -26,7 +26,7 @@ class CollectorError(Exception):
 
 
 class MetricSample(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """One value for the metrics page.
+    """One value for `/metrics`.
 
     `name` is listed in `outrider.metrics`; label values are bounded in number.
     """
@@ -76,7 +76,7 @@ class LocalRank(msgspec.Struct, frozen=True, kw_only=True):
     """A rank on this node that is connected to the agent.
 
     `uid` is its user as reported by the kernel; -1: not known. `world`: ranks of its job; 0: not
-    known. `gpu_uuid`: empty if the rank does not say.
+    known. `gpu_uuid`: empty if the rank does not report it.
     """
 
     job: str
