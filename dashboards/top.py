@@ -28,9 +28,9 @@ if TYPE_CHECKING:
 
     from detectors.witness.api.client import Client
 
-#: Samples over which the pace of a job's steps is measured.
+#: Samples over which a job's step rate is measured.
 SAMPLES_MAX: Final = 30
-#: Jobs whose pace is measured.
+#: Jobs whose step rate is measured.
 JOBS_MAX: Final = 500
 #: Lines of a screen besides incidents, jobs and warnings.
 HEAD_LINES: Final = 6

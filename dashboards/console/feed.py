@@ -30,21 +30,21 @@ from outrider.incidents import OPEN
 
 log = structlog.get_logger()
 
-#: Longest time between two updates, seconds. Missing heartbeats do not change the ledger, and pages
-#: use the updates to notice that the witness is alive.
+#: Longest time between two updates, seconds. Missing heartbeats do not change the ledger, and
+#: clients use the updates to notice that the witness is alive.
 UPDATE_SECONDS: Final = 1.0
 #: Shortest pause between two updates, seconds, and the pause in multiples of an update's CPU time:
 #: updates use a fifth of the event loop's time at most.
 PAUSE_SECONDS: Final = 0.1
 PAUSE_FACTOR: Final = 4.0
-#: Newest incidents that a page gets besides all open ones; it requests older ones.
+#: Newest incidents that a client gets besides all open ones; it requests older ones.
 INCIDENTS_MAX: Final = 500
 #: Incidents that the first update searches for open ones, and open ones that are kept.
 ALL_MAX: Final = 10_000
 OPEN_MAX: Final = 2_000
-#: Messages queued for a page. A slower page is disconnected and connects again.
+#: Messages queued for a client. A slower client is disconnected and connects again.
 QUEUE_MAX: Final = 30
-#: State -> its letter in the page's string of states, the worst first.
+#: State -> its letter in the client's string of states, the worst first.
 LETTERS: Final[dict[str, str]] = {
     "lost": "l",
     "quarantined": "q",
@@ -66,7 +66,7 @@ class _Jobs(msgspec.Struct, frozen=True):
 
 
 class IncidentSummary(msgspec.Struct, frozen=True, kw_only=True):
-    """Fields of an incident in lists, as stored; the page requests the others by its id."""
+    """Fields of an incident in lists, as stored; the client requests the others by its id."""
 
     incident: msgspec.Raw | UnsetType = UNSET
     fault: msgspec.Raw | UnsetType = UNSET
@@ -105,7 +105,7 @@ def incident_summary(incident: StoredIncident) -> IncidentSummary:
 
 
 class Hello(msgspec.Struct, frozen=True, kw_only=True):
-    """What a page learns of its witness when it connects, and when the fleet changes."""
+    """What a client receives about its witness when it connects, and when the fleet changes."""
 
     build: str
     role: str
@@ -144,7 +144,7 @@ class ConsoleStatus(SiteStatus, frozen=True, kw_only=True):
 
 
 class Update(msgspec.Struct, frozen=True, kw_only=True):
-    """A message to the pages: the whole state, what changed, or why it is unknown.
+    """A message to the clients: the whole state, what changed, or why it is unknown.
 
     Attributes:
         hello: with the whole state.
@@ -181,10 +181,10 @@ class Update(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Feed:
-    """Updates for the open pages of one witness."""
+    """Updates for the connected clients of one witness."""
 
     def __init__(self, pages: Pages, subscribers_max: int) -> None:
-        self._pages = pages
+        self._routes = pages
         #: The fleet in whose order the letters are.
         self._fleet = pages.recent_state.fleet
         self._subscribers_max = subscribers_max
@@ -192,7 +192,7 @@ class Feed:
         self._subscribers: dict[asyncio.Queue[Update | None], set[str]] = {}
         self._task: asyncio.Task[None] | None = None
         self._starting = asyncio.Lock()
-        #: Incident -> its summary, as sent to the pages.
+        #: Incident -> its summary, as sent to the clients.
         self._summaries: dict[str, IncidentSummary] = {}
         #: Open incidents as last read.
         self._open: dict[str, StoredIncident] = {}
@@ -200,7 +200,7 @@ class Feed:
         self._status: ConsoleStatus | UnsetType = UNSET
 
     def _has_room(self, teams: set[str]) -> bool:
-        """Return whether a page may connect; a team may have as many as are free for others."""
+        """Return whether a client may connect; a team may have as many as are free for others."""
         own = sum(not teams.isdisjoint(other) for other in self._subscribers.values())
         return own < self._subscribers_max - len(self._subscribers)
 
@@ -209,10 +209,10 @@ class Feed:
 
         Raises:
             LedgerError: the first read failed.
-            Refusal: too many pages are connected.
+            Refusal: too many clients are connected.
         """
         teams = {team.name for team in scope.teams or ()}
-        async with self._starting:  # pages that connect together share the first read
+        async with self._starting:  # clients that connect together share the first read
             if not self._has_room(teams):
                 reason = "too many pages are connected to this witness"
                 raise Refusal(503, "streams", reason, {"Retry-After": "10"})
@@ -261,21 +261,21 @@ class Feed:
         try:
             # Not wait_for: in Python 3.11 it may swallow a cancellation.
             async with asyncio.timeout(UPDATE_SECONDS):
-                await self._pages.news.wait()
+                await self._routes.news.wait()
         except TimeoutError:
             return
-        self._pages.news.clear()
+        self._routes.news.clear()
 
     async def _update(self) -> Update:
         """Read the present state. Return what has changed; all of it if the fleet has."""
-        ledger = self._pages.ledger
-        recent = self._pages.recent_state
+        ledger = self._routes.ledger
+        recent = self._routes.recent_state
         before = self._open
         limit = INCIDENTS_MAX if self._summaries else ALL_MAX
         incidents = self._with_open(await ledger.incidents(limit))
         state = await ledger.leader_state()
         leader = read_leader_state(state.council)
-        site = await self._pages.status()
+        site = await self._routes.status()
         listed = map(_approval_decoder.decode, site.open or ())
         status = ConsoleStatus(
             **asdict(msgspec.structs.replace(site, open=UNSET)),

@@ -34,7 +34,7 @@ from outrider.protocol.wire import UNREADABLE
 from outrider.signals import Signal, SignalData, Subject, json_number
 from outrider.standstill_text import condition_text, full_text
 
-#: Slots of a job in one answer; the page shows them by node.
+#: Slots of a job in one answer; the console shows them by node.
 SLOTS_MAX: Final = 200_000
 _CONTENT_TYPES: Final = {
     ".html": "text/html; charset=utf-8",
@@ -54,7 +54,7 @@ REPORT_BYTES_MAX: Final = 8 << 20
 
 
 def add_console(pages: Pages) -> None:
-    """Add the page and its data routes, unless the console is switched off."""
+    """Add the HTML document and its data routes, unless the console is switched off."""
     section = pages.config.get(ConsoleSection)
     if not section.on:
         return
@@ -85,7 +85,7 @@ def add_console(pages: Pages) -> None:
     pages.add("GET", "/console", home, Role.ANYONE)
     pages.add("GET", "/console/", index, Role.ANYONE)
     pages.add("GET", "/console/static/{build}/{name:.+}", file, Role.ANYONE)
-    _allow_origins(pages, _page_origins(witnesses))
+    _allow_origins(pages, _browser_origins(witnesses))
     _add_stream(pages, Feed(pages, section.streams_max), files.build, witnesses)
     _add_incidents(pages)
     _add_jobs_and_nodes(pages)
@@ -93,7 +93,7 @@ def add_console(pages: Pages) -> None:
 
 
 def _allow_origins(routes: Pages, origins: frozenset[str]) -> None:
-    """Answer pages that another witness of the site served, for when that witness is down.
+    """Answer consoles that another witness of the site served, for when that witness is down.
 
     They authenticate with a token, not a cookie.
     """
@@ -223,7 +223,7 @@ def _add_incidents(routes: Pages) -> None:
 
 
 class JobDetails(JobLine, frozen=True, kw_only=True):
-    """A job's page.
+    """A job's detail view.
 
     Attributes:
         marks: events to draw in the chart.
@@ -242,7 +242,7 @@ class JobDetails(JobLine, frozen=True, kw_only=True):
 
 
 class SignalLine(msgspec.Struct, frozen=True, kw_only=True):
-    """A signal on a node's page. `wall`: seconds since 1970."""
+    """A signal on a node's detail view. `wall`: seconds since 1970."""
 
     wall: float
     kind: str
@@ -391,8 +391,8 @@ def _signal_line(wall: float, signal: Signal) -> SignalLine:
     )
 
 
-def _page_origins(urls: list[str]) -> frozenset[str]:
-    """Return the origins of pages served by `urls`; loopback is also called localhost."""
+def _browser_origins(urls: list[str]) -> frozenset[str]:
+    """Return the origins of consoles served by `urls`; loopback is also called localhost."""
     origins = set(urls)
     for url in urls:
         parts = urlsplit(url)
@@ -454,7 +454,7 @@ def content_policy(others: list[str]) -> str:
     """Return the content security policy: own files only, no inline scripts or styles.
 
     Args:
-        others: addresses of the other witnesses, to which the page may connect.
+        others: addresses of the other witnesses, to which the browser may connect.
     """
     connect = " ".join(("'self'", *others))
     return (

@@ -32,7 +32,7 @@ FOLDER_TITLE: Final = "Outrider"
 HASH_ANNOTATION: Final = "outrider_sent"
 #: Time-out of one request, seconds.
 TIMEOUT_SECONDS: Final = 15.0
-#: Answers for an object that does not exist; Grafana 13 says 403 to all but administrators.
+#: Answers for an object that does not exist; Grafana 13 returns 403 to all but administrators.
 _NOT_FOUND: Final = (403, 404)
 #: Answers for a folder that another client created in the meantime.
 _EXISTS: Final = (409, 412)

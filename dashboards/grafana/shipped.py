@@ -22,7 +22,7 @@ FOLDER: Final = _HERE / "json"
 HASH_FILE: Final = FOLDER / "SOURCES.sha256"
 #: Sources besides the modules in `boards/`.
 _BUILDERS: Final = ("panels.py", "layout.py", "../../alerts/rules/recording.py")
-#: The link to the console, without its address. The shipped files know no address of a site.
+#: The link to the console, without its address. The shipped files contain no address of a site.
 _CONSOLE_LINK: Final = {
     "asDropdown": False,
     "icon": "external link",

@@ -22,7 +22,7 @@ from outrider.system.atomic_files import replace_file
 
 #: How long a witness may compute, seconds.
 PATIENCE_SECONDS: Final = 60.0
-#: Rows of a site's table in the terminal; the page and JSON have all.
+#: Rows of a site's table in the terminal; HTML and JSON have all.
 ROWS_MAX: Final = 20
 
 

@@ -26,7 +26,7 @@ _BARS_MAX: Final = 10
 
 
 def page(report: Report | NodeReport) -> str:
-    """Return the page."""
+    """Return the HTML document."""
     title = escape(tables.title(report))
     parts = [f"<h1>{title}</h1>"]
     if isinstance(report, Report):

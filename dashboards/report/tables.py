@@ -12,7 +12,7 @@ from outrider.explain.entries import REPAIRS
 
 @dataclass(frozen=True, slots=True)
 class Section:
-    """A table of texts. `empty`: what is said in its place if it has no rows; none: nothing."""
+    """A table of texts. `empty`: the text shown instead if it has no rows; none: nothing."""
 
     title: str
     heads: Sequence[str]
@@ -27,7 +27,7 @@ def title(report: Report | NodeReport) -> str:
 
 
 def headline(report: Report) -> list[tuple[str, str]]:
-    """Return the names and values of the main figures."""
+    """Return the names and values of the main metrics."""
     total = report.total
     known = total.goodput is not None
     alarms = counted(len(report.false_alarms), "false alarm")
@@ -56,7 +56,7 @@ def _period_coverage(report: Report) -> str:
 
 
 def notes(report: Report) -> list[str]:
-    """Return what the figures do not cover."""
+    """Return what the metrics do not cover."""
     found = list(report.notes)
     if report.coverage is not None:
         found += [text for is_blind, text in report.coverage.gap_lines() if is_blind]
