@@ -126,7 +126,7 @@ class Search:
         self._outline_locks: dict[str, asyncio.Lock] = defaultdict(asyncio.Lock)
 
     async def run(self, start: float, end: float) -> dict[str, Marks]:
-        """Return the screening results of each node. The hours were chosen for the time `start` to `end`."""
+        """Return each node's screening results. The hours were chosen for `start` to `end`."""
         jobs = [partial(self._search, number) for number in range(len(self._done))]
         jobs.append(partial(self._learn, start, end))
         await side_by_side(jobs, self._store.section.concurrent_queries, lambda _: None)

@@ -62,7 +62,7 @@ class Persistence(Generic[T]):
         """Add those that were slow in a step, of `among`."""
         if self.steps:
             before = self.steps[-1]
-            self._onsets += sum(one not in before for one in slow)
+            self._onsets += sum(member not in before for member in slow)
             self._chances += max(among - len(before), 0)
         self.steps.append(slow)
         if not (slow or self._counts or self.found):
@@ -71,7 +71,7 @@ class Persistence(Generic[T]):
         up, down = math.log(often / chance), math.log((1 - often) / (1 - chance))
         enough = math.log(ODDS * among)
         counts = {}
-        self.found = {one for one in self.found if self.count(one) > WINDOW - PERSISTENT}
+        self.found = {member for member in self.found if self.count(member) > WINDOW - PERSISTENT}
         for candidate in {*self._counts, *slow}:
             hits, misses = self._counts.get(candidate, (0, 0))
             if candidate not in slow:
@@ -88,9 +88,9 @@ class Persistence(Generic[T]):
                 self.found.add(candidate)
         self._counts = counts
 
-    def count(self, member: T) -> int:
+    def count(self, one: T) -> int:
         """Return in how many of the last steps it was slow."""
-        return sum(member in step for step in self.steps)
+        return sum(one in step for step in self.steps)
 
 
 class _Finding(NamedTuple):
@@ -234,21 +234,21 @@ class StragglerRule:
 
     def note(self, state: JobState, steps: NodeSteps) -> None:
         """Do what `step` does for each rank, if `can_note` holds."""
-        pace, per_rank = self._paces[state.name], steps.each
-        if steps.step < pace.step:
+        timing, per_rank = self._paces[state.name], steps.each
+        if steps.step < timing.step:
             return
         seconds: Iterable[float] = per_rank.pace_s or per_rank.step_s
         if per_rank.data_s and not per_rank.pace_s and self.thresholds.sees_jobs:
             seconds = map(add, seconds, per_rank.data_s)
-        pace.seconds = max((pace.seconds, *seconds))
-        pace.compute.update(zip(steps.ranks, per_rank.compute_s, strict=False))
+        timing.seconds = max((timing.seconds, *seconds))
+        timing.compute.update(zip(steps.ranks, per_rank.compute_s, strict=False))
         if per_rank.stage:
-            pace.stage.update(zip(steps.ranks, per_rank.stage, strict=True))
+            timing.stage.update(zip(steps.ranks, per_rank.stage, strict=True))
         if per_rank.wait_s:
-            pace.wait.update(zip(steps.ranks, per_rank.wait_s, strict=True))
+            timing.wait.update(zip(steps.ranks, per_rank.wait_s, strict=True))
         if per_rank.data_s:
-            pace.data.update(zip(steps.ranks, per_rank.data_s, strict=True))
-            pace.other_seconds = per_rank.step_s[-1] if per_rank.step_s else 0.0
+            timing.data.update(zip(steps.ranks, per_rank.data_s, strict=True))
+            timing.other_seconds = per_rank.step_s[-1] if per_rank.step_s else 0.0
 
     def _begin_attempt(self, state: JobState, before: _StepTiming | None) -> _StepTiming:
         work = state.launch, state.size
