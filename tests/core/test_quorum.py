@@ -1,14 +1,27 @@
 """Counting of votes, compared with a reference implementation; a minority can do nothing."""
 
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from msgspec.structs import replace
 from support.examples import examples
 from support.votes import make_vote
 
-from detectors.core.quorum import VETO_SECONDS, VIEW_FRESH_SECONDS, Ballot, Quorum, VoteOutcome
+from detectors.core import quorum as quorum_module
+from detectors.core.quorum import (
+    VETO_SECONDS,
+    VIEW_FRESH_SECONDS,
+    WITNESS_SECONDS,
+    WITNESS_SIDE_SECONDS,
+    Ballot,
+    Quorum,
+    Unconfirmed,
+    VoteOutcome,
+    VoteTable,
+)
 from drills.harness.core_cluster import Cluster
-from outrider.incidents import Verdict, Vote, VoteDetails, WitnessView
+from outrider.incidents import Verdict, Vote, VoteDetails, WitnessView, confirmation
+from outrider.signals import Subject
 
 NAMES = ("w1", "w2", "w3", "w4", "w5")
 
@@ -93,7 +106,7 @@ view_reports = st.tuples(st.sampled_from(NAMES), st.booleans(), st.floats(0, 20)
 
 @settings(max_examples=examples(400), deadline=None)
 @given(
-    st.sampled_from([1, 3, 5]),
+    st.integers(1, 5),
     st.booleans(),
     st.lists(opinions, max_size=8),
     st.lists(view_reports, max_size=5),
@@ -177,3 +190,306 @@ def test_an_older_vote_that_arrives_late_does_not_replace_a_newer_one():
 
 def test_half_of_the_witnesses_are_no_majority():
     assert [Quorum(NAMES[:count]).needed for count in range(1, 6)] == [1, 2, 2, 3, 3]
+
+
+# --- counting ---
+
+SURE = make_vote(decisive=True, details=VoteDetails(sure=True))
+SILENT = replace(SURE, details=VoteDetails(sure=True, silence=True))
+CLEAR = make_vote(verdict=Verdict.CLEAR)
+EVIDENCE = (confirmation(0.0, "xid", Subject(node="n1"), "Xid 79"),)
+
+
+def silent_group(*nodes):
+    details = VoteDetails(sure=True, silence_group=True, nodes=list(nodes))
+    return replace(SURE, subject=Subject(), details=details)
+
+
+def tally_of(*votes, views=(), view_t=100.5, now=101.0):
+    """Count the votes of w1, w2, .. out of three witnesses, which arrived at 100 s."""
+    quorum = Quorum(NAMES[:3])
+    for witness_view in views:
+        quorum.add_view(witness_view, view_t)
+    arrived = {witness: (cast, 100.0) for witness, cast in zip(NAMES, votes, strict=False)}
+    return quorum.tally(Ballot("key", 100.0, arrived), now)
+
+
+def test_a_vote_counts_until_the_moment_it_expires():
+    assert tally_of(SURE, SURE, now=109.5).outcome is VoteOutcome.CONFIRMED
+    assert tally_of(SURE, SURE, now=110.0).outcome is VoteOutcome.NOTHING
+
+
+@pytest.mark.parametrize(
+    ("votes", "outcome"),
+    [
+        ([make_vote(verdict=Verdict.ABSTAIN)], VoteOutcome.NOTHING),
+        ([CLEAR], VoteOutcome.REFUTED),
+        ([SURE], VoteOutcome.NOTHING),
+        ([SILENT, SILENT, CLEAR], VoteOutcome.SUSPECTED),
+        ([SURE, make_vote()], VoteOutcome.SUSPECTED),
+        ([SURE, replace(SURE, decisive=False)], VoteOutcome.SUSPECTED),
+        ([SURE, SURE, CLEAR], VoteOutcome.CONFIRMED),
+    ],
+)
+def test_every_tally_has_the_opinions_and_a_vote_for_its_incident(votes, outcome):
+    tally = tally_of(*votes)
+    assert (tally.outcome, tally.newest) == (outcome, votes[0])
+    assert list(tally.votes.values()) == [cast.verdict for cast in votes]
+
+
+def test_a_retraction_is_described_by_the_newest_vote():
+    assert tally_of(CLEAR, replace(CLEAR, t=3.0), replace(CLEAR, t=2.0)).newest.t == 3.0
+
+
+@pytest.mark.parametrize("is_sure", [False, True])
+def test_an_incident_is_made_from_the_vote_with_most_evidence_and_then_the_newest(is_sure):
+    plain = replace(SURE, t=9.0, details=VoteDetails(sure=is_sure))
+    older, newer = (replace(plain, evidence=EVIDENCE, t=t) for t in (1.0, 2.0))
+    assert tally_of(plain, older, newer).newest == newer
+
+
+def test_the_response_is_the_strongest_that_a_majority_asks_for():
+    def response_to(*asked):
+        return tally_of(*(replace(SURE, response=response) for response in asked)).newest.response
+
+    assert response_to("watch", "page", "restart") == "page"
+    assert response_to("watch", "restart", "restart") == "restart"
+
+
+@pytest.mark.parametrize("response", ["watch", "page", "drain", "restart"])
+def test_only_a_drain_or_a_restart_needs_a_second_layer_of_evidence(response):
+    thin = replace(SURE, decisive=False, response=response)
+    is_confirmed = tally_of(thin, thin).outcome is VoteOutcome.CONFIRMED
+    assert is_confirmed == (response in ("watch", "page"))
+
+
+@pytest.mark.parametrize(
+    ("change", "agreed"),
+    [({}, True), ({"culprit": "gpu"}, False), ({"subject": Subject(node="n1", gpu=0)}, False)],
+)
+def test_a_majority_agrees_only_if_it_names_the_same_culprit_and_subject(change, agreed):
+    assert tally_of(SURE, replace(SURE, **change)).agreed is agreed
+
+
+# --- vetoes ---
+
+
+def test_the_wait_for_a_veto_ends_at_the_time_that_the_tally_gives():
+    views = [view("w3", ["n1"])]
+    waiting = tally_of(SILENT, SILENT, views=views)
+    assert (waiting.wait_until, waiting.newest) == (100.0 + VETO_SECONDS, SILENT)
+    assert waiting.votes == {"w1": "faulty", "w2": "faulty"}
+    ended = tally_of(SILENT, SILENT, views=views, now=waiting.wait_until)
+    assert ended.outcome is VoteOutcome.CONFIRMED
+
+
+@pytest.mark.parametrize(("view_t", "vetoes"), [(100.0, False), (100.1, True)])
+def test_only_a_view_that_is_newer_than_the_suspicion_vetoes(view_t, vetoes):
+    tally = tally_of(SILENT, SILENT, views=[view("w3", [])], view_t=view_t, now=103.0)
+    assert (tally.unconfirmed is Unconfirmed.VETOED) == vetoes
+
+
+def test_heartbeats_do_not_veto_a_fault_that_is_not_a_silence():
+    assert tally_of(SURE, SURE, views=[view("w3", [])]).outcome is VoteOutcome.CONFIRMED
+
+
+@pytest.mark.parametrize(("quiet", "vetoes"), [(["n1"], True), (["n1", "n2"], False)])
+def test_the_silence_of_a_group_is_vetoed_by_a_witness_that_hears_most_of_it(quiet, vetoes):
+    group = silent_group("n1", "n2", "n3", "n4")
+    tally = tally_of(group, group, views=[view("w3", quiet)], now=103.0)
+    assert tally.unconfirmed is (Unconfirmed.VETOED if vetoes else None)
+
+
+def test_a_witness_that_delimits_a_silent_group_differently_does_not_veto():
+    group = silent_group("n1", "n2")
+    assert tally_of(group, group, CLEAR).outcome is VoteOutcome.CONFIRMED
+
+
+@pytest.mark.parametrize(
+    ("change", "hears"),
+    [
+        ({"known": 1}, True),
+        ({"known": 0}, False),
+        ({"abstains": True}, False),
+        ({"quiet": ("n1",), "quiet_count": 1}, False),
+        ({"quiet": ("n2",), "quiet_count": 1}, True),
+        ({"quiet": ("n2",), "quiet_count": 2}, False),
+        ({"unheard": ("n1",), "unheard_count": 1}, False),
+        ({"unheard": ("n2",), "unheard_count": 1}, True),
+        ({"unheard": ("n2",), "unheard_count": 2}, False),
+    ],
+    ids=str,
+)
+def test_a_witness_hears_a_node_only_if_its_view_leaves_no_doubt(change, hears):
+    quorum = Quorum(NAMES[:3])
+    quorum.add_view(replace(view("w1", []), **change), 2.0)
+    assert quorum.hears("w1", "n1", 1.0) is hears
+
+
+@pytest.mark.parametrize(
+    ("quiet", "now", "expected"),
+    [(["n1"], 104.5, True), (["n1"], 105.0, False), (["n1", "n2"], 100.0, False)],
+)
+def test_nodes_are_heard_if_a_majority_has_lately_heard_more_than_half(quiet, now, expected):
+    quorum = Quorum(NAMES[:3])
+    quorum.add_view(view("w1", []), 100.0)
+    quorum.add_view(view("w2", quiet), 100.0)
+    assert quorum.most_hear(["n1", "n2", "n3", "n4"], now) is expected
+
+
+# --- faults of witnesses ---
+
+
+def witness_faults(quorum, now, known=100, **late_counts):
+    """Add a view of each witness that is named, and return the fault of each that is judged."""
+    for witness, late_count in late_counts.items():
+        quorum.add_view(replace(view(witness, [], known), late_count=late_count), now)
+    return {witness: found and found[0] for witness, found in quorum.check_witnesses(now).items()}
+
+
+def test_a_witness_is_up_while_its_view_is_fresh():
+    quorum = Quorum(NAMES[:3])
+    quorum.add_view(view("w1", []), 100.0)
+    assert quorum.is_up("w1", 100.0 + VIEW_FRESH_SECONDS)
+    assert not quorum.is_up("w1", 100.5 + VIEW_FRESH_SECONDS)
+
+
+def test_a_witness_is_lost_only_after_its_time_limit():
+    quorum = Quorum(NAMES[:3])
+    witness_faults(quorum, 100.0, w3=0)
+    assert witness_faults(quorum, 100.0 + WITNESS_SECONDS, w1=0, w2=0)["w3"] is None
+    assert witness_faults(quorum, 100.5 + WITNESS_SECONDS)["w3"] == "monitor.witness_lost"
+
+
+def test_without_a_majority_of_fresh_views_a_missing_witness_is_not_judged():
+    quorum = Quorum(NAMES[:3])
+    witness_faults(quorum, 100.0, w1=0, w2=0, w3=0)
+    assert witness_faults(quorum, 200.0, w3=0) == {"w3": None}
+
+
+def test_a_new_leader_notices_the_loss_of_a_witness_that_it_has_never_heard():
+    quorum = Quorum(NAMES[:3])
+    quorum.add_view(view("w1", []), 100.0)
+    quorum.expect({"w1", "w3"}, 100.0)
+    assert quorum.is_up("w1", 100.0) and not quorum.is_up("w3", 100.0)
+    assert not quorum.hears("w3", "n1", 0.0)
+    assert witness_faults(quorum, 105.0, w1=0, w2=0)["w3"] is None
+    assert witness_faults(quorum, 115.0, w1=0, w2=0)["w3"] == "monitor.witness_lost"
+
+
+@pytest.mark.parametrize(
+    ("known", "late", "late_of_other", "fault"),
+    [
+        (100, 20, 5, "monitor.blind"),
+        (100, 19, 0, None),
+        (100, 20, 6, None),
+        (5, 3, 0, "monitor.blind"),
+        (5, 2, 0, None),
+    ],
+)
+def test_a_witness_is_blind_if_it_alone_keeps_finding_many_nodes_late(
+    known, late, late_of_other, fault
+):
+    quorum = Quorum(NAMES[:3])
+    counts = {"w1": late, "w2": late_of_other, "w3": 0}
+    for now in (100.0, 99.5 + WITNESS_SIDE_SECONDS):
+        assert not any(witness_faults(quorum, now, known, **counts).values())
+    found = witness_faults(quorum, 100.0 + WITNESS_SIDE_SECONDS, known, **counts)
+    assert found == {"w1": fault, "w2": None, "w3": None}
+
+
+def test_the_time_until_a_witness_is_blind_starts_again_after_a_normal_view():
+    quorum = Quorum(NAMES[:3])
+    for now, late in ((100.0, 50), (103.0, 0), (104.0, 50), (108.0, 50)):
+        assert witness_faults(quorum, now, w1=late, w2=0, w3=0)["w1"] is None
+
+
+def test_an_old_view_does_not_make_a_witness_blind():
+    quorum = Quorum(NAMES[:3])
+    witness_faults(quorum, 100.0, w1=50, w2=0, w3=0)
+    assert witness_faults(quorum, 108.0, w2=0, w3=0)["w1"] is None
+
+
+def test_a_blind_witness_is_not_called_healthy_when_the_others_are_missing():
+    quorum = Quorum(NAMES[:3])
+    witness_faults(quorum, 100.0, w1=50, w2=0, w3=0)
+    assert witness_faults(quorum, 110.0, w1=50) == {}
+
+
+# --- keeping votes ---
+
+
+@pytest.fixture
+def dropped():
+    return []
+
+
+@pytest.fixture
+def table(dropped):
+    return VoteTable(NAMES[:3], dropped.append)
+
+
+def test_the_vote_of_an_unknown_witness_is_dropped(table, dropped):
+    assert table.add(make_vote(witness="w9"), 100.0) is None
+    assert not table.is_suspected(SURE.key, 100.0)
+    assert len(dropped) == 1 and "unknown witness" in dropped[0]
+
+
+def test_a_full_table_takes_votes_on_known_keys_only(table, dropped, monkeypatch):
+    monkeypatch.setattr(quorum_module, "BALLOTS_MAX", 1)
+    table.add(SURE, 100.0)
+    assert table.add(make_vote(key="another"), 100.0) is None
+    assert table.add(make_vote(witness="w2"), 100.0).key == SURE.key
+    assert len(dropped) == 1 and "too many" in dropped[0]
+
+
+def test_a_fault_is_suspected_until_its_vote_expires_or_is_retracted(table):
+    table.add(SURE, 100.0)
+    assert table.is_suspected(SURE.key, 109.5) and not table.is_suspected(SURE.key, 110.0)
+    table.add(CLEAR, 101.0)
+    assert not table.is_suspected(SURE.key, 101.0)
+
+
+@pytest.mark.parametrize(("now", "verdict"), [(109.5, Verdict.FAULTY), (110.0, Verdict.CLEAR)])
+def test_a_witness_whose_clock_was_set_back_votes_again_after_the_expiry(table, now, verdict):
+    table.add(make_vote(t=5000.0), 100.0)
+    assert table.add(CLEAR, now).votes["w1"][0].verdict is verdict
+
+
+def test_a_ballot_opens_again_only_with_a_new_suspicion(table):
+    assert table.add(SURE, 100.0).opened == 100.0
+    assert table.add(SURE, 101.0).opened == 100.0
+    table.add(CLEAR, 102.0)
+    assert table.add(CLEAR, 103.0).opened == 100.0
+    assert table.add(SURE, 104.0).opened == 104.0
+
+
+def test_a_suspicion_keeps_its_start_under_the_next_leader(table):
+    table.before = {SURE.key: 40.0}
+    table.add(make_vote(witness="w2", verdict=Verdict.ABSTAIN), 100.0)
+    assert table.add(SURE, 101.0).opened == 40.0
+    assert table.add(SURE, 200.0).opened == 200.0
+
+
+def test_the_next_leader_gets_the_suspicions_that_outlive_their_incidents(table):
+    table.before = {"inherited": 40.0}
+    for key in ("over", "open"):
+        table.add(make_vote(key=key), 100.0)
+    table.add(replace(CLEAR, key="over and retracted"), 100.0)
+    outlived = table.outlived(lambda key: key.startswith("over"), 101.0)
+    assert outlived == {"inherited": 40.0, "over": 100.0}
+
+
+def test_a_ballot_is_dropped_when_its_last_vote_expires(table):
+    table.add(SURE, 100.0)
+    table.add(make_vote(witness="w2"), 105.0)
+    table.expire(114.5)
+    assert list(table.ballots) == [SURE.key]
+    table.expire(115.0)
+    assert not table.ballots
+
+
+def test_a_ballot_is_counted_again_when_a_vote_expires_only_if_witnesses_disagree():
+    ballot = Ballot("key", 100.0, {"w1": (CLEAR, 100.0), "w2": (SURE, 102.0), "w3": (SURE, 103.0)})
+    assert ballot.changes_at(105.0) == 110.0
+    assert ballot.changes_at(110.0) is None
