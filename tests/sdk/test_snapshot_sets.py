@@ -75,6 +75,13 @@ def write(to, slot, step=20, body=BODY, **changes):
     write_shard(to, entry(slot, step, to.fence, body, **changes), memoryview(body))
 
 
+def commit(root, step, fence=7, **changes):
+    """Commit a snapshot in which slot 0 serves all; return its MANIFEST."""
+    to = spec(root, fence, expected=[0], step=step)
+    write(to, 0, step=step, **changes)
+    return try_complete(to, patience_over=False)
+
+
 def manifest(root, step=20):
     return json.loads((root / "j" / f"step-{step:08d}" / MANIFEST).read_text())
 
