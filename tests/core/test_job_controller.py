@@ -6,9 +6,11 @@ import msgspec
 import pytest
 
 from detectors.core.council import Council
+from detectors.core.job_controller import REPEAT_SECONDS
+from detectors.core.job_states import CAUSE_SECONDS
 from detectors.core.scheduler_view import ScheduledJob, SchedulerView, SchedulerViews
 from drills.harness.core_cluster import WITNESSES, Cluster, small_fleet
-from outrider.config.policy import Policy
+from outrider.config.policy import Policy, ScopeRule
 from outrider.incidents import Lifecycle, OperatorEvent, StandstillChange
 
 
@@ -327,3 +329,263 @@ def test_the_next_leader_continues_a_wait(version):
     cluster.release("n2")
     cluster.run(2)
     assert len(restarts(cluster)) == 2
+
+
+def describe(cluster, job="j1", **data):
+    cluster.signal("job", job=job, value=cluster.attempt, data=cluster.start() | data)
+
+
+def stop_all_ranks(cluster, code=-15):
+    for rank in range(4):
+        cluster.kill(rank, code)
+    cluster.run(3)
+
+
+def job_state(cluster):
+    return cluster.council.cluster.jobs["j1"]
+
+
+def without_a_node(error="no_spare", **view):
+    """Return a cluster whose order to leave n2 has just failed."""
+    cluster = running(spares=0)
+    scheduler_says(cluster, **view)
+    lose_gpu(cluster)
+    cluster.result(restarts(cluster)[-1], "failed", reason_code=error)
+    return cluster
+
+
+@pytest.mark.parametrize(
+    ("error", "state", "idle", "is_repeated"),
+    [
+        ("no_spare", "running", ("n8", "n9"), True),
+        ("no_spare", "failed", ("n9",), True),
+        ("no_spare", "pending", (), True),
+        ("no_spare", "running", ("n8",), False),
+        ("no_spare", "partial", ("n9",), False),
+        ("no_spare", None, ("n9",), False),
+        ("suspended", "running", (), True),
+        ("no_target", "running", ("n9",), False),
+    ],
+)
+def test_a_failed_order_is_repeated_only_for_a_new_offer_and_not_at_once(
+    error, state, idle, is_repeated
+):
+    cluster = without_a_node(error, idle=("n8",))
+    scheduler_says(cluster, state, idle=idle)
+    cluster.run(REPEAT_SECONDS - 4)
+    assert len(restarts(cluster)) == 1
+    cluster.run(4)
+    assert len(restarts(cluster)) == 1 + is_repeated
+
+
+def test_a_node_that_was_taken_and_is_idle_again_is_a_new_offer():
+    cluster = without_a_node(idle=("n8",))
+    scheduler_says(cluster, "running")
+    scheduler_says(cluster, "running", idle=("n8",))
+    cluster.run(REPEAT_SECONDS)
+    assert len(restarts(cluster)) == 2
+
+
+def test_a_job_saves_until_its_snapshot_is_answered_and_then_recovers():
+    cluster = running()
+    lose_gpu(cluster)
+    saving = condition(cluster)
+    assert saving.state is Lifecycle.SAVING and saving.until > cluster.now
+    (snapshot,) = (action for action in cluster.actions() if action.action == "snapshot")
+    cluster.result(snapshot, "done", step=19)
+    cluster.run(2)
+    assert (condition(cluster).state, condition(cluster).since) == (
+        Lifecycle.RECOVERING,
+        saving.since,
+    )
+
+
+@pytest.mark.parametrize("outcome", [None, "done"])
+def test_an_order_is_amended_when_its_spare_is_lost(outcome):
+    cluster = running()
+    lose_gpu(cluster)
+    if outcome:
+        cluster.result(restarts(cluster)[-1], outcome)
+    scheduler_says(cluster, drained={"n5": "firmware"})
+    assert (len(restarts(cluster)), moves(cluster)) == (2, {"n2": "n6"})
+
+
+def test_an_attempt_that_starts_on_the_faulty_node_is_restarted_at_once():
+    cluster = running()
+    lose_gpu(cluster)
+    cluster.attempt += 1
+    describe(cluster, slots=[[node, 0] for node in ("n1", "n2", "n3", "n4")])
+    assert [action.target.attempt for action in restarts(cluster)] == [1, 2]
+    assert list(moves(cluster)) == ["n2"]
+
+
+def test_an_attempt_whose_nodes_are_not_known_yet_is_not_restarted_for_the_old_fault():
+    cluster = running()
+    lose_gpu(cluster)
+    cluster.attempt += 1
+    cluster.signal("phase", job="j1", value="init", data=cluster.start())
+    cluster.run(CAUSE_SECONDS + 5)
+    assert len(restarts(cluster)) == 1
+
+
+def test_a_fault_restarts_an_attempt_whose_description_does_not_come_in_time():
+    cluster = running()
+    cluster.stepping = False
+    cluster.attempt += 1
+    cluster.signal("phase", job="j1", value="init", data=cluster.start())
+    cluster.signal("xid", node="n2", gpu=0, value=79)
+    cluster.run(CAUSE_SECONDS - 1)
+    assert restarts(cluster) == []
+    cluster.run(3)
+    assert moves(cluster) == {"n2": "n5"}
+
+
+@pytest.mark.parametrize(
+    ("hold", "code", "advice"),
+    [
+        ("pause", "paused", "outrider resume"),
+        ("maintenance", "maintenance", "--off --job j1"),
+        ("observe", "observe", "with its scheduler"),
+    ],
+)
+def test_a_job_that_is_held_down_is_shown_with_what_ends_the_hold(hold, code, advice):
+    jobs = {"j1": ScopeRule(mode="observe")} if hold == "observe" else {}
+    cluster = running(jobs=jobs)
+    if hold == "pause":
+        cluster.command("pause")
+    elif hold == "maintenance":
+        cluster.signal("maintenance", job="j1", value="on")
+    cluster.kill(1)
+    cluster.run(15)
+    assert condition(cluster).reason_code == code and advice in condition(cluster).advice
+    assert restarts(cluster) == []
+
+
+def test_a_job_waits_for_an_approval_until_that_expires():
+    cluster = running(jobs={"j1": ScopeRule(mode="advise")}, approval_seconds=20.0)
+    cluster.kill(1)
+    cluster.run(3)
+    assert condition(cluster).until == pytest.approx(10 + 20, abs=1)
+    assert "outrider approve" in condition(cluster).advice
+
+
+def test_a_job_that_is_cancelled_while_it_is_down_is_given_up_until_an_operator_restarts_it():
+    cluster = running()
+    cluster.kill(1)
+    cluster.run(2)
+    cluster.result(restarts(cluster)[-1], "failed")
+    scheduler_says(cluster, "cancelled")
+    assert not cluster.council.open and job_state(cluster).is_inactive
+    assert "cancelled" in cluster.changes("resolved")[-1].explanation
+    scheduler_says(cluster)
+    assert condition(cluster).reason_code == "cancelled"
+    cluster.command("restart", "j1")
+    cluster.run(2)
+    assert len(restarts(cluster)) == 2 and not job_state(cluster).is_inactive
+    assert condition(cluster).reason_code == "restarting"
+
+
+def test_a_dead_job_is_given_up_when_another_gets_its_gpus():
+    cluster = running()
+    cluster.command("pause")
+    stop_all_ranks(cluster, 1)
+    assert not job_state(cluster).is_inactive
+    describe(cluster, "j2", slots=[["n1", 0]])
+    cluster.run(2)
+    assert condition(cluster).reason_code == "cancelled" and job_state(cluster).is_inactive
+
+
+@pytest.mark.parametrize("has_launchers", [False, True])
+def test_a_job_whose_ranks_were_stopped_keeps_its_nodes_only_while_launchers_run(has_launchers):
+    cluster = running()
+    describe(cluster, launcher=has_launchers, slots=[[f"n{number}", 0] for number in range(1, 5)])
+    scheduler_says(cluster, "running")
+    stop_all_ranks(cluster)
+    assert condition(cluster).state == ("waiting" if has_launchers else "finished")
+    assert condition(cluster).since == pytest.approx(12, abs=0.5)
+    assert job_state(cluster).is_inactive is not has_launchers
+
+
+def test_a_job_that_is_over_is_forgotten():
+    cluster = running()
+    cluster.kill(1)
+    cluster.run(3)
+    describe(cluster, over=True)
+    assert condition(cluster) is None and not cluster.council.jobs.outages.jobs
+    cluster.run(3)
+    assert condition(cluster) is None
+
+
+@pytest.mark.parametrize(("phase", "limit_seconds"), [("init", 100.0), ("compile", 200.0)])
+def test_a_start_has_the_limit_of_its_phase_from_its_beginning(phase, limit_seconds):
+    cluster = running(init_seconds=100.0, compile_seconds=200.0)
+    cluster.stepping = False
+    cluster.submit("7", attempt=2)
+    cluster.signal("phase", job="j1", value=phase, data=cluster.start())
+    cluster.run(3)
+    starting = condition(cluster)
+    assert (starting.state, starting.launch) == (Lifecycle.STARTING, "7")
+    assert (starting.since, starting.until) == (10.0, 10.0 + limit_seconds)
+
+
+@pytest.mark.parametrize("phase", [None, "init", "compile"])
+def test_a_job_that_hangs_after_its_first_steps_has_the_limit_of_training(phase):
+    cluster = Cluster(small_fleet(), Policy(mode="act", train_seconds=300.0))
+    if phase:
+        cluster.signal("phase", job="j1", value=phase, data=cluster.start())
+    cluster.run(10)
+    cluster.stepping = False
+    cluster.run(35)
+    stalled = condition(cluster)
+    assert stalled.state is Lifecycle.STALLED
+    assert (stalled.since, stalled.until) == pytest.approx((10, 310), abs=0.5)
+
+
+@pytest.mark.parametrize(("limits", "limit_seconds"), [({}, 100.0), ({"checkpoint_s": 50.0}, 50.0)])
+def test_the_ranks_of_a_finished_job_get_as_long_to_exit_as_for_a_checkpoint(limits, limit_seconds):
+    cluster = running(checkpoint_seconds=100.0)
+    cluster.attempt += 1
+    describe(
+        cluster, launcher=True, limits=limits, slots=[[f"n{number}", 0] for number in range(1, 5)]
+    )
+    cluster.signal("phase", job="j1", value="end", data=cluster.start())
+    cluster.kill(0, 0)
+    cluster.run(3)
+    finishing = condition(cluster)
+    assert (finishing.state, finishing.until) == (
+        Lifecycle.FINISHING,
+        finishing.since + limit_seconds,
+    )
+
+
+def test_the_wait_for_storage_names_the_mount_and_ends_with_its_limit():
+    cluster = running(wait_seconds=20.0)
+    storage(cluster, ok=False)
+    lose_gpu(cluster)
+    assert "/shared" in condition(cluster).why and restarts(cluster) == []
+    cluster.run(20)
+    assert moves(cluster) == {"n2": "n5"}
+
+
+def test_an_operators_restart_does_not_wait_for_storage():
+    cluster = running()
+    storage(cluster, ok=False)
+    cluster.command("restart", "j1")
+    assert len(restarts(cluster)) == 1
+
+
+def test_a_condition_is_stored_when_it_changes_and_not_at_every_turn():
+    cluster = running()
+    stop_all_ranks(cluster)
+    store = cluster.council.store
+    store.unsaved = False
+    cluster.run(3)
+    assert not store.unsaved
+    scheduler_says(cluster, "pending")
+    store.unsaved = False
+    cluster.council.jobs.conditions.clear()
+    cluster.council.jobs.advance(cluster.now)
+    assert store.unsaved
+    store.unsaved = False
+    cluster.council.jobs.job_over("j1", cluster.now)
+    assert store.unsaved
