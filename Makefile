@@ -15,7 +15,7 @@ SEED ?= 7
 # compile the sources again.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: drill test test-cuda test-pure test-core test-core-live test-core-recorded record check docs sbom bench sim grafana chart tools env env-dev env-cuda requirements clean
+.PHONY: drill test test-cuda test-pure test-core test-core-live test-core-recorded record mutants check docs sbom bench sim grafana chart tools env env-dev env-cuda requirements clean
 
 drill: env
 	$(BIN)/outrider drill --fault $(FAULTS) --seed $(SEED)
@@ -63,6 +63,16 @@ test-core-recorded:
 record: env-dev
 	rm -f $(patsubst %,tests/recorded/%.json,replay simulator chaos)
 	OUTRIDER_TEST_RECORD=1 $(BIN)/python -m pytest tests/replay tests/simulate/test_recorded_decisions.py
+
+# Mutation testing, outside CI. tests/mutants.py lists the areas; without AREAS, all are run.
+AREAS ?=
+WORKERS ?= 2
+mutants: $(VENV)/.mutants
+	$(BIN)/python tests/mutants.py --workers $(WORKERS) $(AREAS)
+
+$(VENV)/.mutants: requirements/mutants.txt $(VENV)/.dev
+	$(BIN)/pip install --disable-pip-version-check -q -r requirements/mutants.txt
+	@touch $@
 
 check: env-dev
 	$(BIN)/ruff check .
@@ -176,6 +186,7 @@ requirements: env-dev
 	$(BIN)/uv pip compile -q --no-header --no-annotate --group agent-image -c requirements/dev.txt -o requirements/agent.txt
 	$(BIN)/uv pip compile -q --no-header --no-annotate --extra notify pyproject.toml -c requirements/dev.txt -o requirements/witness.txt
 	$(BIN)/uv pip compile -q --no-header --no-annotate --extra drills --extra dcgm pyproject.toml -c requirements/dev.txt -o requirements/drills.txt
+	$(BIN)/uv pip compile -q --no-header --no-annotate --group mutants -c requirements/dev.txt -o requirements/mutants.txt
 	$(BIN)/uv pip compile -q --no-header --no-annotate --group grafana-build -o requirements/grafana.txt
 
 clean:
