@@ -19,7 +19,7 @@ MODES: tuple[Mode, ...] = ("observe", "advise", "act")
 DRASTIC = frozenset({"quarantine", "drain", "restart", "repair"})
 HOUR = 3600.0
 DAY = 86_400.0
-#: Times remembered for one node or domain; more than any limit needs.
+#: Times kept for one node or domain, unless its limit is higher.
 TIMES_MAX = 64
 #: Expired approvals remembered.
 EXPIRED_MAX = 10_000
@@ -58,7 +58,7 @@ class DomainLimits:
         for kind, name in self._of(nodes):
             times = self.times.setdefault(f"{kind} {name}", [])
             times.append(now)
-            del times[:-TIMES_MAX]
+            del times[: -max(TIMES_MAX, self._limits[kind])]
 
     def _of(self, nodes: list[str]) -> set[tuple[str, str]]:
         domains: set[tuple[str, str]] = set()
@@ -251,7 +251,7 @@ class RepeatOffenders:
         """Count that a node was removed from service."""
         times = self.times.setdefault(node, [])
         times.append(now)
-        del times[:-TIMES_MAX]
+        del times[: -max(TIMES_MAX, self.count_max)]
 
     def count(self, node: str, now: float) -> int:
         """Return how often a node was removed from service within the window."""

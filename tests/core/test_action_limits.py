@@ -193,6 +193,16 @@ def test_the_limit_of_a_rack_or_switch_holds_its_own_nodes_for_an_hour(setting, 
     assert held_at(NOW + HOUR) == []
 
 
+def test_a_high_limit_holds_too():
+    policy = policy_with(rack_actions_per_hour=100, lemon_count=100)
+    safety = Safety.from_policy(FLEET, policy)
+    for _ in range(100):
+        assert not safety.domains.refuses(["n2"], NOW) and not safety.is_unfit("n2", NOW)
+        safety.domains.count(["n2"], NOW)
+        safety.offenders.add("n2", NOW)
+    assert safety.domains.refuses(["n2"], NOW) and safety.is_unfit("n2", NOW)
+
+
 def lost_node(number, fault="node.lost", nodes=("n1",), **changes):
     incident = open_incident(make_vote(fault, incarnation=str(number), **changes), {}, NOW)
     incident.nodes = list(nodes)
