@@ -929,6 +929,11 @@ class Recovery:
             for job, (committed, failures, attempt) in state["loops"].items()
         }
         self.restarts = msgspec.convert(state.get("restarts", {}), dict[str, NewestRestart])
+        self.planner.lacks_nodes = {
+            job: restart.attempt
+            for job, restart in self.restarts.items()
+            if restart.error_code == "no_spare"
+        }
         self.nodes.released_fence = dict(state.get("released", {}))
         self.held = dict.fromkeys(state["held"])
         self.brake.lost = list(state["lost"])

@@ -589,3 +589,19 @@ def test_a_condition_is_stored_when_it_changes_and_not_at_every_turn():
     store.unsaved = False
     cluster.council.jobs.job_over("j1", cluster.now)
     assert store.unsaved
+
+
+def test_the_next_leader_does_not_try_again_to_leave_a_suspect_for_which_no_node_was_free():
+    cluster = running(spares=0)
+    scheduler_says(cluster, idle=("n9",))
+    fail_twice_on_n2(cluster)
+    for _ in range(2):
+        cluster.result(restarts(cluster)[-1], "failed", reason_code="no_spare")
+        cluster.run(2)
+    assert (len(restarts(cluster)), moves(cluster)) == (3, {})
+    state = msgspec.json.decode(msgspec.json.encode(cluster.council.snapshot()))
+    cluster.council = Council(cluster.fleet, cluster.policy, WITNESSES)
+    cluster.council.restore(state)
+    describe(cluster, slots=[[f"n{number}", 0] for number in range(1, 5)])
+    scheduler_says(cluster, idle=("n9",))
+    assert len(restarts(cluster)) == 3
