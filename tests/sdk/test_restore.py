@@ -58,6 +58,7 @@ def test_the_lost_manifest_of_step_zero_is_damage(tmp_path):
     raise_fence(tmp_path, "j", 8)
     path.unlink()
     assert steps_by_kind(tmp_path) == ([], [0], [])
+    assert newest_step(tmp_path, "j") is None
 
 
 CONTRADICTIONS = {

@@ -9,6 +9,7 @@ import threading
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
+from test_restore import rewrite
 from test_snapshot_sets import entry
 
 from outrider.protocol import area
@@ -333,6 +334,13 @@ def test_a_smaller_job_checks_all_shards_of_a_larger_one_and_starts_with_its_sha
     assert job.newest_sound_steps() == [10, 10]
 
 
+def test_ranks_that_cannot_ask_each_other_check_all_shards_of_a_larger_job(job):
+    job.has_group = False
+    job.save(10, 20, world=4)
+    job.damage(20, 3)
+    assert job.newest_sound_steps() == [10, 10]
+
+
 def test_a_job_of_the_same_size_is_not_resharded(job):
     job.save(10)
     assert not any(state.is_resharded for state in job.states(reshards=True))
@@ -345,6 +353,12 @@ def test_a_state_tells_whether_a_slot_held_another_one_than_the_first(job, finge
     state = job.states()[0]
     assert [state.differs(slot) for slot in range(3)] == [False, differs, False]
     assert (state.own_seeds(1), state.same_random(1)) == (None, [])
+
+
+def test_a_snapshot_of_a_release_without_classes_has_no_slot_that_differs(single):
+    single.save(10)
+    rewrite(single.folder / step_name(10) / MANIFEST, lambda table: table.pop("classes"))
+    assert not single.states()[0].differs(0)
 
 
 def test_a_rank_that_was_lost_before_the_snapshot_gets_its_own_seeds_from_it(job):
@@ -422,6 +436,24 @@ def test_a_copy_of_another_rank_step_or_series_is_not_used(job, facts):
     assert job.resumes() == [(10, "disk")] * 2
 
 
+@pytest.mark.parametrize(
+    "data",
+    [b"\xff" * 64, b"\2" + bytes(7) + b"{}", lay_out({}, {"step": 15}).head],
+    ids=["no header", "no metadata", "no facts"],
+)
+def test_a_copy_that_is_not_a_shard_is_skipped(single, monkeypatch, data):
+    single.save(10)
+    monkeypatch.setattr(single, "shard", lambda *_, **__: memoryview(data))
+    single.copy(0, 15)
+    assert single.resumes() == [(10, "disk")]
+
+
+def test_a_job_resumes_although_the_record_of_its_copies_cannot_be_removed(job):
+    job.save(10)
+    (job.folder / "replicas" / LAST_HOLDERS).mkdir(parents=True)
+    assert job.resumes() == [(10, "disk")] * 2
+
+
 def test_a_file_that_is_no_copy_area_does_not_hide_the_other_area(single):
     (single.root / "agent-0").write_bytes(bytes(8192))
     single.copy(0, 15, owner="launcher", facts={"run": {"number": 1}})
@@ -460,6 +492,8 @@ def test_a_shard_is_not_read_from_disk_if_a_copy_has_its_bytes(job, shared):
     job.compare()
     job.copy(0, 10, facts={"wall_time": 2.0})
     job.copy(1, 10, 11)
+    if not shared:
+        job.damage(10, 1)
     states = job.states()
     assert [(state.source, state.snapshot.step) for state in states] == [
         ("disk", 10),
@@ -496,14 +530,18 @@ def test_a_rank_that_has_moved_gets_its_copy_from_a_node_that_keeps_it(job, kept
     assert job.resumes() == ([(step, "memory"), (step, "partner")] if step else [None, None])
 
 
-def test_a_partner_is_asked_for_an_older_copy_if_its_newest_is_not_finite(job, monkeypatch):
+@pytest.mark.parametrize(("older", "expected"), [(14, (14, "partner")), (9, (10, "disk"))])
+def test_a_partner_is_asked_for_an_older_copy_if_its_newest_is_not_finite(
+    job, monkeypatch, older, expected
+):
+    job.save(10)
     job.compare()
-    job.kept = {"partner": [14, 15]}
+    job.kept = {"partner": [older, 15]}
     shard = job.shard
     monkeypatch.setattr(
         job, "shard", lambda slot, step: shard(slot, step, loss=NAN if step == 15 else 1.0)
     )
-    assert job.resumes() == [(14, "partner")] * 2
+    assert job.resumes(limit=15) == [expected] * 2
 
 
 @pytest.mark.parametrize(("limit", "step"), [(sys.maxsize, 12), (12, 12), (11, 11)])
@@ -558,6 +596,13 @@ def test_the_archive_gives_its_newest_sound_snapshot_up_to_the_limit(job, has_gr
     assert job.with_finders(load) == [(10, "archive", slot, [40]) for slot in range(2)]
     assert {step for _, step in job.reported} == {20, 30}
     assert not list(job.folder.glob(".*"))
+
+
+def test_an_archived_snapshot_is_downloaded_into_a_shared_folder_that_is_made_for_it(job):
+    job.save(10)
+    job.archive()
+    job.root /= "replaced"
+    assert all(state.shard.is_relative_to(job.root / "j") for state in job.states())
 
 
 def test_the_shared_folder_comes_before_the_archive(job):
