@@ -39,6 +39,7 @@ def test_older_snapshots_are_listed_behind_an_incomplete_a_damaged_and_an_untrus
     aside.rename(paths[30])
     assert steps_by_kind(tmp_path) == steps_by_kind(tmp_path, slot=1) == ([20, 10], [40], [30])
     assert newest_step(tmp_path, "j") == 20
+    assert "fence 7" in usable_sets(tmp_path, "j").untrusted[0].reason
 
 
 def test_a_lost_manifest_is_damage_but_a_removed_retired_or_pruned_snapshot_is_not(tmp_path):

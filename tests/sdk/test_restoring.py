@@ -9,6 +9,7 @@ import threading
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
+from test_fence import BOTH, make_unreadable, write_copies
 from test_restore import rewrite
 from test_snapshot_sets import entry
 
@@ -294,6 +295,18 @@ def test_the_first_rank_finds_damage_in_parts_of_a_manifest_that_no_other_reads(
     path.write_bytes(path.read_bytes()[:-5])
     found = job.with_finders(lambda finder: (finder.find().step, finder.skipped))
     assert found == [(10, True), (10, False)]
+
+
+@pytest.mark.parametrize("is_readable", [True, False])
+def test_a_job_resumes_and_warns_if_its_fence_is_damaged(job, monkeypatch, is_readable):
+    job.save(10)
+    write_copies(job.root, b"damaged")
+    if not is_readable:
+        make_unreadable(monkeypatch, *BOTH)
+    warnings = []
+    monkeypatch.setattr(restoring, "warn_once", lambda _, message: warnings.append(message))
+    assert job.resumes() == [(10, "disk")] * 2
+    assert "FENCE" in warnings[0]
 
 
 def test_a_superseded_attempt_restores_nothing(job):
