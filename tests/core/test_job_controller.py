@@ -10,7 +10,7 @@ from detectors.core.job_controller import REPEAT_SECONDS
 from detectors.core.job_states import CAUSE_SECONDS
 from detectors.core.scheduler_view import ScheduledJob, SchedulerView, SchedulerViews
 from drills.harness.core_cluster import WITNESSES, Cluster, small_fleet
-from outrider.config.policy import Policy, ScopeRule
+from outrider.config.policy import FaultRule, Policy, ScopeRule
 from outrider.incidents import Lifecycle, OperatorEvent, StandstillChange
 
 
@@ -477,6 +477,7 @@ def test_a_job_that_is_cancelled_while_it_is_down_is_given_up_until_an_operator_
     scheduler_says(cluster, "cancelled")
     assert not cluster.council.open and job_state(cluster).is_inactive
     assert "cancelled" in cluster.changes("resolved")[-1].explanation
+    assert [change for change in cluster.out if isinstance(change, StandstillChange)][-1].t > 12
     scheduler_says(cluster)
     assert condition(cluster).reason_code == "cancelled"
     cluster.command("restart", "j1")
@@ -510,7 +511,9 @@ def test_a_job_that_is_over_is_forgotten():
     cluster = running()
     cluster.kill(1)
     cluster.run(3)
+    cluster.council.jobs.starts.longest_seconds["j1"] = 5.0
     describe(cluster, over=True)
+    assert not cluster.council.jobs.starts.longest_seconds
     assert condition(cluster) is None and not cluster.council.jobs.outages.jobs
     cluster.run(3)
     assert condition(cluster) is None
@@ -605,3 +608,104 @@ def test_the_next_leader_does_not_try_again_to_leave_a_suspect_for_which_no_node
     describe(cluster, slots=[[f"n{number}", 0] for number in range(1, 5)])
     scheduler_says(cluster, idle=("n9",))
     assert len(restarts(cluster)) == 3
+
+
+def test_the_decisions_for_all_jobs_of_one_turn_are_returned():
+    cluster = running()
+    describe(cluster, "j2", slots=[["n6", 0]])
+    cluster.kill(1)
+    cluster.signal("process_exit", job="j2", rank=0, value=-9, data=cluster.start())
+    cluster.run(2)
+    cancelled = ScheduledJob(state="cancelled", attempt=1)
+    scheduler = SchedulerView(jobs={"j1": cancelled, "j2": cancelled})
+    cluster.out += cluster.council.observe(SchedulerViews([scheduler]), cluster.now)
+    cluster.run(2)
+    assert [change.subject.job for change in cluster.changes("resolved")] == ["j1", "j2"]
+
+
+def test_another_job_that_starts_on_a_quarantined_node_is_restarted():
+    cluster = running()
+    lose_gpu(cluster)
+    describe(cluster, "j2", slots=[["n2", 0]])
+    assert [action.job for action in restarts(cluster)] == ["j1", "j2"]
+
+
+def test_the_time_of_a_stop_does_not_move_with_later_views_of_the_same_attempt():
+    cluster = running()
+    stop_all_ranks(cluster)
+    stopped = condition(cluster)
+    for received in list(cluster.council.quorum.views.values()):
+        stops = {"j1": msgspec.structs.replace(received.view.stops["j1"], seconds=8.0)}
+        cluster.council.quorum.add_view(
+            msgspec.structs.replace(received.view, stops=stops), cluster.now
+        )
+    cluster.council.jobs.advance(cluster.now)
+    assert condition(cluster) == stopped
+    start_on(cluster, "n1", "n2", "n3", "n4", steps=False)
+    stop_all_ranks(cluster)
+    assert condition(cluster).since == pytest.approx(stopped.since + 8)
+
+
+def test_a_job_whose_fault_only_pages_is_shown_with_that_fault():
+    cluster = running(faults={"job.rank_exit": FaultRule(response="page")})
+    cluster.kill(1)
+    cluster.run(3)
+    assert condition(cluster).reason_code == "not_ordered"
+    assert "job.rank_exit" in condition(cluster).why
+
+
+def at_its_limit(**policy):
+    """Return a cluster whose job trains, and has used up its restarts."""
+    cluster = running(job_restarts_max=1, **policy)
+    cluster.council.recovery.guard.count(["j1"], [], cluster.now)
+    return cluster
+
+
+@pytest.mark.parametrize(("is_paused", "state"), [(False, "waiting"), (True, "finished")])
+def test_ranks_that_stop_after_a_refused_restart_are_an_outage_if_their_node_is_quarantined(
+    is_paused, state
+):
+    cluster = at_its_limit()
+    if is_paused:
+        cluster.command("pause")
+    cluster.signal("xid", node="n2", gpu=0, value=79)
+    cluster.run(1)
+    stop_all_ranks(cluster)
+    assert condition(cluster).state == state
+
+
+def test_a_job_that_still_trains_on_a_faulty_node_is_restarted_when_its_limit_has_passed():
+    cluster = at_its_limit(job_window_seconds=10.0)
+    cluster.signal("xid", node="n2", gpu=0, value=79)
+    cluster.run(8)
+    assert (restarts(cluster), condition(cluster)) == ([], None)
+    cluster.run(4)
+    assert moves(cluster) == {"n2": "n5"}
+
+
+def test_the_advice_follows_a_maintenance_that_begins_after_the_refusal():
+    cluster = at_its_limit()
+    cluster.kill(1)
+    cluster.run(2)
+    cluster.signal("maintenance", job="j1", value="on")
+    cluster.run(2)
+    assert "--off --job j1" in condition(cluster).advice
+
+
+def test_a_job_without_a_surviving_rank_is_not_shown_as_saving():
+    cluster = running()
+    describe(cluster, "j2", slots=[["n6", 0]])
+    cluster.signal("process_exit", job="j2", rank=0, value=-9, data=cluster.start())
+    cluster.run(2)
+    assert cluster.council.jobs.conditions["j2"].state is Lifecycle.RECOVERING
+
+
+def test_a_failed_attempt_is_not_given_up_while_its_nodes_are_waited_for():
+    cluster = running()
+    cluster.attempt += 1
+    cluster.signal("phase", job="j1", value="init", data=cluster.start())
+    lose_gpu(cluster)
+    assert (condition(cluster).state, condition(cluster).until) == (
+        "recovering",
+        10 + CAUSE_SECONDS,
+    )
