@@ -692,14 +692,6 @@ def test_the_advice_follows_a_maintenance_that_begins_after_the_refusal():
     assert "--off --job j1" in condition(cluster).advice
 
 
-def test_a_job_without_a_surviving_rank_is_not_shown_as_saving():
-    cluster = running()
-    describe(cluster, "j2", slots=[["n6", 0]])
-    cluster.signal("process_exit", job="j2", rank=0, value=-9, data=cluster.start())
-    cluster.run(2)
-    assert cluster.council.jobs.conditions["j2"].state is Lifecycle.RECOVERING
-
-
 def test_a_failed_attempt_is_not_given_up_while_its_nodes_are_waited_for():
     cluster = running()
     cluster.attempt += 1

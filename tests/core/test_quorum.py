@@ -252,6 +252,7 @@ def test_the_response_is_the_strongest_that_a_majority_asks_for():
     def response_to(*asked):
         return tally_of(*(replace(SURE, response=response) for response in asked)).newest.response
 
+    assert response_to("page", "restart") == "page"
     assert response_to("watch", "page", "restart") == "page"
     assert response_to("watch", "restart", "restart") == "restart"
 
@@ -278,6 +279,7 @@ def test_the_wait_for_a_veto_ends_at_the_time_that_the_tally_gives():
     views = [view("w3", ["n1"])]
     waiting = tally_of(SILENT, SILENT, views=views)
     assert (waiting.wait_until, waiting.newest) == (100.0 + VETO_SECONDS, SILENT)
+    assert waiting.outcome is VoteOutcome.SUSPECTED
     assert waiting.votes == {"w1": "faulty", "w2": "faulty"}
     ended = tally_of(SILENT, SILENT, views=views, now=waiting.wait_until)
     assert ended.outcome is VoteOutcome.CONFIRMED
@@ -290,7 +292,13 @@ def test_only_a_view_that_is_newer_than_the_suspicion_vetoes(view_t, vetoes):
 
 
 def test_heartbeats_do_not_veto_a_fault_that_is_not_a_silence():
-    assert tally_of(SURE, SURE, views=[view("w3", [])]).outcome is VoteOutcome.CONFIRMED
+    tally = tally_of(SURE, SURE, views=[view("w3", [])])
+    assert tally.outcome is VoteOutcome.CONFIRMED and "w3" not in tally.votes
+
+
+def test_the_silence_of_one_node_is_vetoed_whatever_other_nodes_its_vote_names():
+    silent = replace(SURE, details=VoteDetails(sure=True, silence=True, nodes=["n2"]))
+    assert tally_of(silent, silent, views=[view("w3", ["n2"])]).unconfirmed is Unconfirmed.VETOED
 
 
 @pytest.mark.parametrize(("quiet", "vetoes"), [(["n1"], True), (["n1", "n2"], False)])

@@ -138,6 +138,12 @@ def test_the_fence_of_another_job_is_not_taken_for_this_one(tmp_path):
     assert read_fence(tmp_path, "j").fence == 0
 
 
+def test_a_fence_file_names_its_format_and_its_job(tmp_path):
+    raise_fence(tmp_path, "j", 5)
+    stored = json.loads((tmp_path / "j" / FENCE).read_text())
+    assert stored.items() >= {"fence": 5, "format": 1, "job": "j"}.items()
+
+
 def test_a_fence_of_the_first_release_is_read(tmp_path):
     write_copies(tmp_path, b'{"fence": 5, "sets": [[10, 3]]}')
     assert read_fence(tmp_path, "j") == FenceRecord(fence=5, sets=frozenset({(10, 3)}))
