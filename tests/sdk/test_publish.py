@@ -1,6 +1,7 @@
 """Writing shards and linking the MANIFEST: which step is committed, from which shards, by whom."""
 
 import os
+import tempfile
 from dataclasses import replace
 
 import pytest
@@ -204,7 +205,8 @@ def test_a_lost_rank_keeps_its_seeds_and_shares_only_generators_that_drew_alike(
 
 
 @pytest.mark.parametrize("is_readable", [True, False])
-def test_a_new_snapshot_replaces_an_unsound_one_of_its_step(tmp_path, is_readable):
+def test_a_new_snapshot_replaces_an_unsound_one_of_its_step(tmp_path, monkeypatch, is_readable):
+    monkeypatch.setattr(tempfile, "tempdir", str(tmp_path / "another file system"))
     path = commit(tmp_path, 20, fence=6)
     mark_unsound(path.parent, "not finite")
     if not is_readable:
