@@ -12,6 +12,7 @@ import os
 import shutil
 import subprocess
 import sys
+import tempfile
 import time
 from pathlib import Path
 from typing import NamedTuple
@@ -20,6 +21,8 @@ ROOT = Path(__file__).resolve().parents[1]
 PACKAGES = ("outrider", "collectors", "detectors", "alerts", "dashboards", "drills", "testbed")
 #: A mutant that makes a loop endless is detected too. An overloaded machine adds false time-outs.
 KILLED = ("killed", "timeout")
+#: For the files of the tests: on a disk, most of their time goes to `fsync`.
+MEMORY = Path("/dev/shm")
 LEDGER_GUARDS = ("check_lease", "_raise_fence", "_swap_verdict", "_claim", "leader_state")
 
 
@@ -67,7 +70,7 @@ AREAS = {
 def prepare(folder: Path, area: Area) -> None:
     """Make a project for mutmut, which reads its settings from the working directory only."""
     shutil.rmtree(folder, ignore_errors=True)
-    (folder / "tmp").mkdir(parents=True)
+    folder.mkdir(parents=True)
     for name in (*PACKAGES, "tests", "pyproject.toml"):
         (folder / name).symlink_to(ROOT / name)
     modules = {source.partition(":")[0] for source in area.sources}
@@ -88,8 +91,9 @@ def prepare(folder: Path, area: Area) -> None:
 def mutmut(folder: Path, *arguments: str) -> str:
     """Return the output of a command of mutmut; exit with it if the command fails."""
     command = [Path(sys.executable).with_name("mutmut"), *arguments]
-    environment = os.environ | {"TMPDIR": str(folder / "tmp")}
-    done = subprocess.run(command, cwd=folder, env=environment, capture_output=True, text=True)
+    with tempfile.TemporaryDirectory(dir=MEMORY if MEMORY.is_dir() else None) as scratch:
+        environment = os.environ | {"TMPDIR": scratch}
+        done = subprocess.run(command, cwd=folder, env=environment, capture_output=True, text=True)
     if done.returncode:
         sys.exit(f"{done.stdout}{done.stderr}mutmut {arguments[0]} failed in {folder}")
     return done.stdout
