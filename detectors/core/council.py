@@ -61,7 +61,7 @@ UNVOTED_SECONDS = 660.0
 OPERATOR_KINDS = frozenset(get_args(get_type_hints(OperatorEvent)["kind"]))
 #: Version of the stored state. Version 1 had none, and other states of incidents. Version 2 had
 #: neither the outages of jobs nor their newest restarts. Version 3 lacked the states of jobs, their
-#: failure records, the drained nodes and the tests of nodes.
+#: failure records, the drained nodes, the times of their releases and the tests of nodes.
 STATE_VERSION = 4
 
 Event = Vote | WitnessView | ActionResult | Signal | OperatorEvent | SchedulerViews
@@ -73,7 +73,7 @@ class CouncilState(TypedDict):
     Attributes:
         incidents: as `IncidentStore.snapshot` returns them.
         past: ids of older incidents.
-        doubted: suspicions that continue although their incident is over -> since when.
+        doubted: suspicions that continue although their incident is handled -> since when.
         shown: witnesses that reported what they see.
         odd: witnesses that alone find many nodes late -> since when.
         starts: job -> its submission and attempt.
@@ -515,7 +515,7 @@ class Council:
             "incidents": self.store.snapshot(encoded=encoded),
             "past": list(self.store.past),
             "recovery": self.recovery.snapshot(),
-            "doubted": self.vote_table.outlived(self.store.is_over, self._checked_t),
+            "doubted": self.vote_table.outlived(self.store.is_handled, self._checked_t),
             "shown": sorted(self._previous_witnesses | self.quorum.views.keys()),
             "odd": self.quorum.odd,
             "repairs": msgspec.to_builtins(self.repairs.wanted),
@@ -533,7 +533,7 @@ class Council:
     def saved(self) -> None:
         """Note that the state that `snapshot` returned last is stored."""
         self.store.unsaved = False
-        outlived = self.vote_table.outlived(self.store.is_over, self._checked_t)
+        outlived = self.vote_table.outlived(self.store.is_handled, self._checked_t)
         self._stored_outlived = set(outlived)
 
     def restore(self, state: CouncilState) -> None:

@@ -198,10 +198,15 @@ class IncidentStore:
         """Return the open incidents about a node."""
         return [self.open[name] for name in self._index.on_node.get(node, ())]
 
-    def is_over(self, key: str) -> bool:
-        """Return whether a vote's key belongs to an incident that is over."""
+    def is_handled(self, key: str) -> bool:
+        """Return whether the incident of a vote's key is over, or has had a node released.
+
+        Such a vote opens another incident only if its suspicion began later.
+        """
         incident = self.of_key(key)
-        return incident is not None and incident.state not in OPEN
+        if incident is None:
+            return False
+        return incident.state not in OPEN or bool(incident.details.released)
 
     def is_settled(self, vote: Vote) -> bool:
         """Return whether a vote must not open an incident.

@@ -355,12 +355,12 @@ class VoteTable:
         ballot = self.ballots.get(key)
         return ballot is not None and ballot.is_suspected(now)
 
-    def outlived(self, is_over: Callable[[str], bool], now: float) -> dict[str, float]:
-        """Return suspicions that continue although their incident is over: key -> since when."""
+    def outlived(self, is_handled: Callable[[str], bool], now: float) -> dict[str, float]:
+        """Return suspicions that continue although their incident is handled: key -> since."""
         continuing = {
             key: ballot.opened
             for key, ballot in self.ballots.items()
-            if is_over(key) and ballot.is_suspected(now)
+            if is_handled(key) and ballot.is_suspected(now)
         }
         return {**self.before, **continuing}
 

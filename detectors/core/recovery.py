@@ -143,7 +143,7 @@ class RecoveryState(TypedDict):
         lost, counted: of the mass-failure circuit breaker.
         actions: as `OrderedAction.to_json` returns them.
         restarts: job -> its `NewestRestart`; `records`: its `FailureRecord`.
-        drained, confirmed_t: as in `NodeService`.
+        drained, confirmed_t, released_t: as in `NodeService`.
     """
 
     fence: int
@@ -163,6 +163,7 @@ class RecoveryState(TypedDict):
     records: NotRequired[dict[str, object]]
     drained: NotRequired[dict[str, str]]
     confirmed_t: NotRequired[dict[str, float]]
+    released_t: NotRequired[dict[str, float]]
 
 
 def affected_jobs(incident: Incident, cluster: ClusterState) -> list[JobState]:
@@ -904,6 +905,7 @@ class Recovery:
             "restarts": msgspec.to_builtins(self.restarts),
             "held": list(self.held),
             "released": dict(self.nodes.released_fence),
+            "released_t": dict(self.nodes.released_t),
             "lost": list(self.brake.lost),
             "counted": list(self.brake.counted),
             "guard": self.guard.snapshot(),
@@ -935,6 +937,7 @@ class Recovery:
             if restart.error_code == "no_spare"
         }
         self.nodes.released_fence = dict(state.get("released", {}))
+        self.nodes.released_t = dict(state.get("released_t", {}))
         self.held = dict.fromkeys(state["held"])
         self.brake.lost = list(state["lost"])
         self.brake.counted = dict.fromkeys(state["counted"])

@@ -271,8 +271,9 @@ def test_orders_are_newer_than_attempts_that_launchers_started_themselves() -> N
 
 
 @pytest.mark.parametrize("fault", ["gpu.fallen_off_bus", "node.lost"])
+@pytest.mark.parametrize("leader_changes", [False, True])
 def test_a_released_node_that_fails_again_is_quarantined_while_its_first_incident_is_open(
-    fault: str,
+    fault: str, leader_changes: bool
 ) -> None:
     """B never comes back, so the first incident stays open."""
     driver = shared()
@@ -282,6 +283,8 @@ def test_a_released_node_that_fails_again_is_quarantined_while_its_first_inciden
     driver.command("release", "n0")
     report_job(driver, "A", 3, ("n8", 0), ("n0", 0))
     driver.wait(25.0)
+    if leader_changes:
+        next_leader(driver)
     driver.vote_faulty("n0", fault, kind="heartbeat" if fault == "node.lost" else "xid")
     first, second = driver.executed("quarantine")
     assert (first.node, second.node) == ("n0", "n0") and first.incident != second.incident
