@@ -30,7 +30,8 @@ from testbed.stored_incidents import read_incident, read_incidents
 #: Scripts that are played, six times each, and the first of them; a night may play more.
 SCRIPTS, FIRST = int(os.environ.get("SITE_SCRIPTS", "6")), int(os.environ.get("SITE_FIRST", "0"))
 WAYS: tuple[Drop, ...] = ("before", "lost", "after")
-DRASTIC = ("quarantine", "drain", "restart")
+#: The orders that take a fence of their own; the restart of an agent does not.
+FENCED = ("node.quarantine.", "node.drain.", "job.restart.")
 
 
 async def outcome(site: SimulatedSite) -> dict[str, Any]:
@@ -121,11 +122,7 @@ async def test_a_change_of_leader_changes_nothing(
     tmp_path: Path, clock: ManualClock, seed: int
 ) -> None:
     expected, turns = await play([AtOnce(tmp_path / "one")], clock, seed, {})
-    fences = [
-        row[3]["fence"]
-        for row in expected["rows"]
-        if row[1].partition(".")[2].partition(".")[0] in DRASTIC
-    ]
+    fences = [row[3]["fence"] for row in expected["rows"] if row[1].startswith(FENCED)]
     assert fences == sorted(set(fences)), "they only grow"
     for number, drops in enumerate(plans(seed, turns)):
         found, _ = await play([AtOnce(tmp_path / str(number))], clock, seed, drops)
