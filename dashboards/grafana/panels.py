@@ -107,13 +107,13 @@ class Board:
 
     def numbers(self, width: int, *numbers: Number) -> None:
         """Add large numbers side by side."""
-        for one in numbers:
-            self.add(_number(one), width, 4)
+        for number in numbers:
+            self.add(_number(number), width, 4)
 
     def charts(self, width: int, height: int, *charts: Chart) -> None:
         """Add charts side by side."""
-        for one in charts:
-            self.add(_chart(one), width, height)
+        for chart in charts:
+            self.add(_chart(chart), width, height)
 
     def _new_line(self) -> None:
         self._x, self._y, self._height = 0, self._y + self._height, 0
@@ -123,23 +123,30 @@ class Board:
         return self._number
 
 
-def _number(one: Number) -> Any:
-    panel = _framed(stat.Panel(), one.title, one.about, one.unit, one.steps, one.decimals)
+def _number(number: Number) -> Any:
+    panel = _framed(
+        stat.Panel(), number.title, number.about, number.unit, number.steps, number.decimals
+    )
     return (
-        panel.with_target(_range(one.expr, "A") if one.graph else _instant(one.expr, "A"))
-        .graph_mode(looks.BigValueGraphMode.AREA if one.graph else looks.BigValueGraphMode.NONE)
+        panel.with_target(_range(number.expr, "A") if number.graph else _instant(number.expr, "A"))
+        .graph_mode(looks.BigValueGraphMode.AREA if number.graph else looks.BigValueGraphMode.NONE)
         .color_mode(looks.BigValueColorMode.VALUE)
         .reduce_options(common.ReduceDataOptions().calcs(["lastNotNull"]))
         .no_value("unknown")
     )
 
 
-def _chart(one: Chart) -> Any:
+def _chart(chart: Chart) -> Any:
     panel = _framed(
-        timeseries.Panel(), one.title, one.about, one.unit, one.steps, 0 if one.points else None
+        timeseries.Panel(),
+        chart.title,
+        chart.about,
+        chart.unit,
+        chart.steps,
+        0 if chart.points else None,
     )
-    for place, (legend, expr) in enumerate(one.lines.items()):
-        panel = panel.with_target(_range(expr, chr(ord("A") + place), legend))
+    for index, (legend, expr) in enumerate(chart.lines.items()):
+        panel = panel.with_target(_range(expr, chr(ord("A") + index), legend))
     panel = (
         panel.legend(
             common.VizLegendOptions()
@@ -148,7 +155,7 @@ def _chart(one: Chart) -> Any:
             .show_legend(True)
             .calcs(["lastNotNull", "max"])
             .sort_by("Last *")
-            .sort_desc(not one.low)
+            .sort_desc(not chart.low)
         )
         .tooltip(
             common.VizTooltipOptions()
@@ -156,19 +163,19 @@ def _chart(one: Chart) -> Any:
             .sort(looks.SortOrder.DESCENDING)
         )
         .line_width(1)
-        .fill_opacity(60 if one.stacked else 8)
-        .show_points(looks.VisibilityMode.ALWAYS if one.points else looks.VisibilityMode.NEVER)
+        .fill_opacity(60 if chart.stacked else 8)
+        .show_points(looks.VisibilityMode.ALWAYS if chart.points else looks.VisibilityMode.NEVER)
         .span_nulls(False)
     )
-    if one.stacked:
+    if chart.stacked:
         panel = panel.stacking(common.StackingConfig().mode(looks.StackingMode.NORMAL).group("A"))
-    if one.steps:
+    if chart.steps:
         panel = panel.thresholds_style(
             common.GraphThresholdsStyleConfig().mode(looks.GraphThresholdsStyleMode.LINE)
         )
-    if one.minimum is not None:
-        panel = panel.min(one.minimum)
-    return panel if one.maximum is None else panel.max(one.maximum)
+    if chart.minimum is not None:
+        panel = panel.min(chart.minimum)
+    return panel if chart.maximum is None else panel.max(chart.maximum)
 
 
 def state_timeline(
@@ -181,8 +188,8 @@ def state_timeline(
     """
     mapping = model.ValueMap(
         options={
-            value: model.ValueMappingResult(text=word, color=colour, index=place)
-            for place, (value, (word, colour)) in enumerate(names.items())
+            value: model.ValueMappingResult(text=word, color=colour, index=index)
+            for index, (value, (word, colour)) in enumerate(names.items())
         }
     )
     return (
@@ -236,9 +243,9 @@ def table_panel(
     The values of the queries are the columns `Value #A`, `Value #B`, ..
     """
     panel = _framed(table.Panel(), title, about, "short", ((None, GREY),), None).filterable(True)
-    for place, expr in enumerate(queries):
+    for index, expr in enumerate(queries):
         panel = panel.with_target(
-            _instant(expr, chr(ord("A") + place), shape=PromQueryFormat.TABLE)
+            _instant(expr, chr(ord("A") + index), shape=PromQueryFormat.TABLE)
         )
     # With a single query, Grafana calls the column `Value`.
     named = [
@@ -246,7 +253,7 @@ def table_panel(
         for column in columns
     ]
     names = [column.name for column in named]
-    order = {name: place for place, name in enumerate(names)}
+    order = {name: index for index, name in enumerate(names)}
     titles = {column.name: column.title for column in named}
     # Labels that differ between the queries, such as the metric's name, would prevent the merge.
     for step, options in (

@@ -200,9 +200,9 @@ def _target(name: str, label: str, metric: str) -> Any:
 
 def _gpu_nodes() -> Any:
     temperature = _gpu("GPU_TEMP", _SCOPE)
-    each = f"max by (cluster, instance, Hostname, hostname, gpu) {temperature}"
+    per_gpu = f"max by (cluster, instance, Hostname, hostname, gpu) {temperature}"
     queries = (
-        f"count {_BY_GPU_NODE} ({each})",
+        f"count {_BY_GPU_NODE} ({per_gpu})",
         f"max {_BY_GPU_NODE} {temperature}",
         f"max {_BY_GPU_NODE} {_gpu('XID_ERRORS', _SCOPE)}",
         f"sum {_BY_GPU_NODE} {_gpu('ECC_DBE_VOL_TOTAL', _SCOPE)}",

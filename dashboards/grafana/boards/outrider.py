@@ -199,10 +199,10 @@ def board() -> Board:
         8,
         8,
     )
-    brakes = f"max by (brake) (outrider_brake{{{SITE}}})"
+    action_limits = f"max by (brake) (outrider_brake{{{SITE}}})"
     held = {"1": ("on hold", RED), "0": ("off", GREEN)}
     about = "Why all actions are on hold: mass failure, too little data, or paused."
-    dashboard.add(state_timeline("Brakes", about, "{{brake}}", brakes, held), 8, 8)
+    dashboard.add(state_timeline("Brakes", about, "{{brake}}", action_limits, held), 8, 8)
     dashboard.charts(8, 8, *_WITNESSES)
     dashboard.row("Delivery")
     dashboard.charts(8, 8, *_DELIVERY)

@@ -88,9 +88,9 @@ class Persistence(Generic[T]):
                 self.found.add(candidate)
         self._counts = counts
 
-    def count(self, one: T) -> int:
+    def count(self, member: T) -> int:
         """Return in how many of the last steps it was slow."""
-        return sum(one in step for step in self.steps)
+        return sum(member in step for step in self.steps)
 
 
 class _Finding(NamedTuple):
